@@ -8,6 +8,7 @@ for the same seed.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -40,8 +41,10 @@ class Network:
     header_bytes: int = HEADER_BYTES
     cut: set[frozenset[int]] = field(default_factory=set)  # links on which all messages are lost
     bytes_carried: int = 0
-    _free_s: dict[tuple[int, int], float] = field(default_factory=dict)
+    _free_s: dict[Hashable, float] = field(default_factory=dict)
     _streams: dict[tuple[int, int], np.random.Generator] = field(default_factory=dict)
+    bottlenecks: Callable[[int, int], Iterable[tuple[Hashable, float]]] = lambda src, dst: ()
+    """returns the name and the bits per second of each further queue between two workers"""
 
     def arrivals(self, packet: Packet, now_s: float) -> list[float]:
         """Send `packet` and return the times at which it arrives: one, none or two."""
@@ -86,7 +89,8 @@ class Network:
         self.bytes_carried += size
         bandwidth = self.link(pair).bandwidth_bps or self.default.bandwidth_bps
         sent_s = now_s
-        for queue, bps in (((pair[0], -1), self.uplink_bps), (pair, bandwidth)):
+        uplink = (pair[0], -1), self.uplink_bps
+        for queue, bps in (uplink, (pair, bandwidth), *self.bottlenecks(*pair)):
             if bps is None:
                 continue
             if isinstance(packet.message, SideChannel):

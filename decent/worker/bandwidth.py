@@ -51,9 +51,12 @@ class TokenBucket:
 
     def next_s(self) -> float:
         """Return the time when the first item of the queue may go, or inf if there is none."""
-        if not self.queue:
-            return math.inf
-        return self._filled_s + max(0.0, -self._level / self.rate)
+        return max(self._filled_s, self.open_s) if self.queue else math.inf
+
+    @property
+    def open_s(self) -> float:
+        """The time from which on a payload may leave."""
+        return -math.inf if self.open else self._filled_s - self._level / self.rate
 
     @property
     def waiting_packets(self) -> int:

@@ -7,6 +7,7 @@
     int8    blocks of `block` values as round(v/s), s = max|v|/127: error ≤ s/2
     topk    of each chunk, the `share` of the values that changed most since the last time; see
             `TopK`
+    sign    one bit for each value; `worker.gossip` has its own protocol for that
 
 Each end uses its own message as the other end decodes it. So both use the same two vectors, and
 Σ_i state_i stays the same whatever a codec loses. If encoded values would not be smaller, the
@@ -352,8 +353,14 @@ class TopK(Codec):
         return max(1, min(size, round(self.share * size)))
 
 
+class Sign(Codec):
+    """Selects gossip in one bit (see `worker.gossip`), which encodes its exchanges itself."""
+
+    name = "sign"
+
+
 CODECS: dict[str, type[Codec]] = {
-    kind.name: kind for kind in (Codec, SinglePrecision, BFloat16, HalfPrecision, Int8, TopK)
+    kind.name: kind for kind in (Codec, SinglePrecision, BFloat16, HalfPrecision, Int8, TopK, Sign)
 }
 
 

@@ -186,6 +186,7 @@ class Context:
     now_s: float = -math.inf  # time of the current event
     deferred: DeferredWork = field(default_factory=DeferredWork)
     cut: int = 0  # index of the latest checkpoint (see `checkpoint`)
+    is_leaving: bool = False  # on purpose, before the merge
     greetings: int = 0  # how often a peer was met or has restarted
     outbox: list[m.Packet] = field(default_factory=list)
     stats: Stats = field(default_factory=Stats)
@@ -230,6 +231,15 @@ class Context:
         self.stats.bytes_sent += packet.nbytes
         self.bucket.spend(packet.nbytes)
         self.outbox.append(packet)
+
+    def send_waiting_payloads(self, resume: Callable[[int], None] = lambda peer: None) -> None:
+        """Send what has waited for bandwidth, and `resume` the exchanges that have waited."""
+        while self.bucket.queue and self.bucket.open:
+            item = self.bucket.queue.pop(next(iter(self.bucket.queue)))
+            if isinstance(item, m.Packet):
+                self.post(item)
+            else:
+                resume(item)
 
     def count_exchange(self, peer: int) -> None:
         """Record the step and the time at which an exchange with `peer` has completed."""

@@ -90,6 +90,7 @@ class SendWindow:
 
     size: float = FIRST_WINDOW
     fixed: bool = False
+    least: int = MIN_WINDOW
     _least_s: float = math.inf  # R₀ in this exchange
     _before_s: float = math.inf  # R₀ in the previous exchange
 
@@ -107,7 +108,7 @@ class SendWindow:
         if self.fixed:
             return limits.window
         whole = self._size_in_chunks(limits)
-        half = min(limits.window, max(MIN_WINDOW, whole // 2))
+        half = min(limits.window, max(self.least, whole // 2))
         return min(whole, half + answered)
 
     def is_full(self, in_flight: int, limits: Limits) -> bool:
@@ -134,10 +135,10 @@ class SendWindow:
         share = empty_s / took_s if took_s > empty_s else 1.0
         change = (GAIN * position * share + MORE - self.size) / self.size
         size = self.size + change * (1 if change > 0 else SHRINK)
-        self.size = min(limits.window, max(MIN_WINDOW, size))
+        self.size = min(limits.window, max(self.least, size))
 
     def _size_in_chunks(self, limits: Limits) -> int:
-        return min(limits.window, max(MIN_WINDOW, round(self.size)))
+        return min(limits.window, max(self.least, round(self.size)))
 
 
 @dataclass

@@ -85,6 +85,15 @@ class ProgressTracker:
         """The global step at this worker: its own steps, adjusted for skipped or extra work."""
         return max(0, self._clock.steps + self.training.ahead)
 
+    @property
+    def batch_share(self) -> float:
+        """This worker's part of each batch of an unchanged script, and else 1.
+
+        It is never quite 0, so that a mean of workers without a part is defined.
+        """
+        part = self.training.part
+        return 1.0 if part is None else max(1e-9, part.share)
+
     def report(self) -> m.Progress:
         """Return this worker's step count and speed, for its heartbeats."""
         steps = self._clock.steps

@@ -8,6 +8,7 @@ same class.
     advance     local gradient steps are done (the optimizer has written row 0 of the slots)
     receive     a packet has arrived
     poll        time has passed
+    meet        the script needs the mean of all models now
     reduce      training is over, and the worker takes part in a global mean
     checkpoint  return the complete state, between two steps; `restore` continues from it
 """
@@ -15,6 +16,7 @@ same class.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from functools import partial
 
@@ -22,10 +24,16 @@ from decent.dynamics import Dynamics, check_continuous, system_on, with_schedule
 from decent.schedule import EVERYONE, Agenda, Continuous, Never, Schedule, View, takes_means
 from decent.topology import Topology
 from decent.worker.checkpoint import CheckpointCoordinator, CheckpointedComponent, Tree
+from decent.worker.codecs import Sign
 from decent.worker.context import Context
 from decent.worker.continuous.means import ContinuousMeans
+from decent.worker.continuous.shares import relative_weight
 from decent.worker.deferred import DeferredWork
+from decent.worker.gossip.exchanges import EdgeGossip
+from decent.worker.gossip.rounding import EdgeEncoding
+from decent.worker.means.encoding import Encoding
 from decent.worker.means.intervals import PeriodicAveraging
+from decent.worker.means.meetings import MEETINGS, Meetings
 from decent.worker.means.merges import FinalAllReduces
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.means.reductions import FIRST_MEAN
@@ -39,10 +47,10 @@ from decent.worker.peers.membership import Membership
 from decent.worker.peers.peer import Peer, Peers
 from decent.worker.progress import ProgressTracker
 from decent.worker.setup import Driver, RunSettings
-from decent.worker.slots import Array, Slots
+from decent.worker.slots import SLICE, Array, Slots
 from decent.worker.wire import messages as m
 
-USES_STATE = m.ChunkRequest, m.Reply, m.Decline, m.Show, m.Shown
+USES_STATE = m.ChunkRequest, m.Reply, m.Decline, m.Mix, m.Show, m.Shown
 """messages that cannot be handled while the optimizer uses the state"""
 
 
@@ -106,8 +114,14 @@ class Worker:
             "codec": codec.title,
         }
         self.peers = Peers({peer: Peer(peer, 0.0) for peer in rates})
-        self.exchanges = Exchanges(context, ChunkMixer(context, slots, meter, codec), self.peers)
         self.run_progress = ProgressTracker(clock, self.peers, settings.steps)
+        self._has_means = takes_means(schedule)
+        mixer = ChunkMixer(context, slots, meter, codec)
+        self.exchanges: Exchanges | EdgeGossip = Exchanges(context, mixer, self.peers)
+        encoding = Encoding()
+        if isinstance(codec, Sign):
+            self.exchanges = EdgeGossip(context, mixer, self.peers, self._weight, self._is_resting)
+            encoding = EdgeEncoding(gossip=self.exchanges)
         self.means: PeriodicAveraging | ContinuousMeans
         tree_neighbours: dict[int, Peer] = {}
         if isinstance(schedule, Continuous):
@@ -126,15 +140,29 @@ class Worker:
         else:
             kind = PeriodicAveraging if context.limits.calls_to_means else UncalledMeans
             self.means = kind(context, topology, self.peers, slots.freeze, codec=codec, slots=slots)
+            self.means.batch_share = lambda: self.run_progress.batch_share
             tree_neighbours = self.means.tree_neighbours
             if takes_means(schedule) and context.limits.screens:
                 self.means.begin_reporting()
+        self.meetings = Meetings(
+            context,
+            topology,
+            self.peers,
+            lambda: None,
+            tree_neighbours=tree_neighbours,
+            parameters=slots.array[0],
+            progress=self.run_progress,
+            weight=self._weight,
+            encoding=encoding,
+        )
         self.reductions = FinalAllReduces(
             context,
             topology,
             self.peers,
             slots.settle_momentum if settings.merges_at_rest else slots.freeze,
             means=self.means,
+            meetings=self.meetings,
+            prepare=self._prepare_merge,
             tree_neighbours=tree_neighbours,
         )
         self.membership = Membership(
@@ -211,12 +239,54 @@ class Worker:
             return math.inf
         if isinstance(self.means, ContinuousMeans):
             return max(self.means.sender.next_step, self.context.clock.steps + 1)
+        if isinstance(self.exchanges, EdgeGossip) and self.exchanges.has_work:
+            return self.context.clock.steps + 1
         return self.agenda.next_time
 
     @property
     def progress(self) -> float | None:
         """The fraction of the planned steps that is done, or None without a plan."""
         return None if not self.steps else min(1.0, self.run_progress.step / self.steps)
+
+    @property
+    def synchronised_step(self) -> int:
+        """The present step if `common_pieces` has the mean of all models after it, and else 0.
+
+        It is minus that step if this worker was left out of its meeting.
+        """
+        if isinstance(self.means, ContinuousMeans):
+            return self.means.synchronised_step
+        if self.meetings.has_failed:
+            return -self.run_progress.step
+        return 0 if self.meetings.result is None else self.run_progress.step
+
+    def common_pieces(self) -> Iterator[tuple[int, Array]]:
+        """Yield each piece of the workers' common model with its start."""
+        if isinstance(self.means, ContinuousMeans):
+            yield from self.means.common_pieces()
+            return
+        result = self.meetings.result
+        vector = self.slots.array[0] if result is None else result
+        for start in range(0, vector.size, SLICE):
+            yield start, vector[start : start + SLICE]
+
+    def _weight_factor(self) -> float:
+        """Return how much this worker's model counts for its speed, or its part of the batch."""
+        if isinstance(self.exchanges, EdgeGossip):
+            return relative_weight(self.run_progress, self.context.limits.weighs_by_speed)
+        return self.run_progress.batch_share if self._has_means else 1.0
+
+    def _weight(self) -> float:
+        """Return the weight of this worker's model in an exchange of gossip, or in a meeting."""
+        changes = self.means.changes if isinstance(self.means, PeriodicAveraging) else None
+        if self.joining or (changes is not None and changes.was_rejected):
+            return 0.0
+        return self.means.weight * self._weight_factor()
+
+    def _is_resting(self) -> bool:
+        """Return whether this worker opens no exchange of gossip now."""
+        has_ended = self.finished and not self.context.is_leaving
+        return has_ended or self.joining or self.meetings.is_open
 
     # events
 
@@ -228,6 +298,8 @@ class Worker:
         self.run_progress.start_step_timing(now_s)
         if isinstance(self.means, ContinuousMeans):
             self.means.start()
+        elif isinstance(self.exchanges, EdgeGossip) and not self.joining:
+            self.exchanges.begin()
         self.poll(now_s)
 
     def on_ready(self) -> None:
@@ -285,7 +357,7 @@ class Worker:
 
     def wake_step(self) -> float:
         """Return the local step after which `poll` has something to do."""
-        if self.deferred.waiting:
+        if self.deferred.waiting or self.meetings.is_awaited:
             return self.context.clock.steps + 1
         return self.next_use
 
@@ -325,7 +397,10 @@ class Worker:
     def _handle_when_free(self, packet: m.Packet) -> None:
         """Handle a packet now, or when the optimizer does not use the state any more."""
         if isinstance(packet.message, m.ReduceMessage):
-            if packet.message.round < FIRST_MEAN:
+            if packet.message.round in MEETINGS:
+                if isinstance(self.means, PeriodicAveraging) and not self.reductions.started:
+                    self.meetings.receive(packet.message, packet.payload)
+            elif packet.message.round < FIRST_MEAN:
                 self.reductions.receive(packet.message, packet.payload)
             elif isinstance(self.means, PeriodicAveraging):
                 self.means.receive(packet.message, packet.payload)
@@ -344,14 +419,8 @@ class Worker:
 
     def _dispatch(self, peer: Peer, packet: m.Packet) -> None:
         message = packet.message
-        if isinstance(message, m.ChunkRequest):
-            self.exchanges.on_request(peer, packet, self._reason_to_decline())
-        elif isinstance(message, m.Reply):
-            self.exchanges.on_reply(peer, packet)
-        elif isinstance(message, m.Decline):
-            self.exchanges.on_decline(peer, message)
-        elif isinstance(message, m.Settled):
-            self.exchanges.on_settled(peer, message)
+        if isinstance(message, m.ExchangeMessage):
+            self.exchanges.receive(peer, packet, self._reason_to_decline())
         elif isinstance(message, m.Beat):
             self.membership.on_heartbeat(peer, message)
         elif isinstance(message, m.Gone):
@@ -380,6 +449,8 @@ class Worker:
         if self.finished or self.download is not None:
             return
         for peer in self.agenda.due(self.context.time, self.progress, self.peers.suspended):
+            if self.meetings.is_open:
+                continue
             if peer != EVERYONE:
                 self.exchanges.start(self.peers[peer])
             elif isinstance(self.means, PeriodicAveraging):
@@ -455,6 +526,8 @@ class Worker:
         time = self.context.time
         if vector is not None:
             self.slots.reset(self.dynamics.initial(vector), time)
+        if isinstance(self.exchanges, EdgeGossip):
+            self.exchanges.begin()
         self.momentum.meter.start(time)
         for _ in self.agenda.due(time, self.progress):
             pass  # contacts that were due before this worker came
@@ -495,6 +568,13 @@ class Worker:
 
     # the global merge
 
+    def meet(self, now_s: float) -> None:
+        """Ask all workers for the mean of their models after the present step (see `meetings`)."""
+        self.refresh(now_s)
+        self.exchanges.mixing.check(self.slots.array[0])
+        self.meetings.call()
+        self.poll(now_s)
+
     def reduce(self, round: int, vector: Array, weight: float, now_s: float) -> TreeAllReduce:
         """Join an all-reduce that computes the weighted mean of every worker's `vector`.
 
@@ -508,3 +588,10 @@ class Worker:
         reduction = self.reductions.join(round, vector, weight)
         self.poll(now_s)
         return reduction
+
+    def _prepare_merge(self, merge: TreeAllReduce) -> None:
+        """Set the weight, the compression and the outlier report of the final `merge`."""
+        self.means.prepare_merge(merge)
+        merge.offered *= self._weight_factor()
+        if isinstance(self.exchanges, EdgeGossip):
+            merge.encoding = self.meetings.encoding

@@ -17,6 +17,8 @@ from msgspec import UNSET
 from decent.worker import Packet, Worker
 from decent.worker.continuous import dense, sparse
 from decent.worker.continuous.means import ContinuousMeans
+from decent.worker.gossip.exchanges import EdgeGossip
+from decent.worker.means.meetings import FIRST_MEETING
 from decent.worker.wire import messages as m
 
 HUGE = [2**31, 2**32, 2**53 - 1]
@@ -26,6 +28,7 @@ KINDS = tuple(m.message_classes())
 WAVES = tuple(kind for kind in KINDS if issubclass(kind, m.ReduceMessage))
 EXCHANGES = tuple(kind for kind in KINDS if issubclass(kind, m.ExchangeMessage))
 CONTINUOUS = tuple(kind for kind in KINDS if issubclass(kind, m.ContinuousMessage))
+GOSSIP = (m.Mix, m.Reset)
 ANSWERS = ("Reply", "Decline")
 REALS = [0.0, 0.5, -0.5, 1.0, 1e-300, 1e300, -1e300]
 WORDS = ["", "merging", "both ends started at once", "the difference is not finite", "x" * 9000]
@@ -50,6 +53,8 @@ class Liar:
         """Return a packet of this kind with the given fields; the others are drawn."""
         if issubclass(kind, m.ContinuousMessage):
             return self._continuous(kind)
+        if kind in GOSSIP:
+            return self._gossip(kind)
         chunk, payload = self.chunk(), None
         if issubclass(kind, m.WithPayload):
             payload = self.coded(chunk) if issubclass(kind, m.Coded) else self.whole()
@@ -83,7 +88,9 @@ class Liar:
                 return self.random.choice([0, 0, 0, 1, *HUGE])
             case "of":
                 return self.dead()
-            case "round" | "reference":
+            case "round":
+                return self.random.choice([0, 0, 0, 1, FIRST_MEETING + self._near(5, 0.5), *HUGE])
+            case "reference":
                 return self.random.choice([0, 0, 0, 1, *HUGE])
             case "weight":
                 return self.random.choice([0.0, 1.0, 1e-320, 1e300])
@@ -162,6 +169,35 @@ class Liar:
         if issubclass(kind, m.WithPayload):
             return Packet(message, payload, m.checksum(payload))
         return Packet(message)
+
+    def _gossip(self, kind: type[m.Message]) -> Packet:
+        """Return a packet of gossip in one bit, most of whose fields fit the victim's edge."""
+        choice = self.random.choice
+        generation = number = check = 0
+        exchanges = self.victim.exchanges
+        if isinstance(exchanges, EdgeGossip) and self.src in exchanges.edges:
+            model = exchanges.edges[self.src].model
+            generation, number, check = model.generation, model.pieces[0].number, model.checksum(0)
+        layers, payload = choice([self._dense, self._sparse])()
+        weight = choice([0.0, 1.0, 1e-320, 1e200])
+        mixes = self.random.random() < 0.8
+        fields = {
+            "src": self.src,
+            "dst": self.victim.me,
+            "epoch": self.epoch(),
+            "cut": 0,
+            "to_epoch": self.to_epoch(),
+            "generation": self._near(generation, 0.98),
+            "seq": self._near(number, 0.9),
+            "chunk": self._near(0, 0.9),
+            "terms": m.Terms(choice([layers] * 9 + [0]), weight, mixes, self._near(check, 0.98)),
+            "asks": self.random.random() < 0.5,
+            "sent_s": choice([0.0, -1e12, 1e12]),
+            "delay_s": choice([None, *REALS]),
+            "busy_s": choice([0.0, m.LONGEST_S]),
+        }
+        message = kind(**{name: fields[name] for name in kind.__struct_fields__})
+        return Packet(message, payload, m.checksum(payload)) if kind is m.Mix else Packet(message)
 
     def _dense(self) -> tuple[int, np.ndarray[Any, Any]]:
         """Return the bits and the payload of a dense update: valid, huge or of a wrong length."""

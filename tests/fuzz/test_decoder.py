@@ -34,6 +34,8 @@ PACKETS = [
     Packet(m.Settled(1, 0, 7, 7, 300)),
     Packet(m.Show(1, 0, 7, 4, 1.5)),
     Packet(m.Update(1, 0, 7, m.Content(9, 1, 3, 5, 0, 2), TIMING), BYTES),
+    Packet(m.Mix(1, 0, 7, 7, 3, 1, 2, m.Terms(1, 0.5, True, 99), True, 1.5, 0.1, 0.0), BYTES),
+    Packet(m.Reset(1, 0, 7, 7, 0, 2)),
     Packet(m.Proposal(1, 0, 7, 9, 3, 2, (m.Layer(4, 900),)), BYTES),
     Packet(m.Update(1, 0, 7, m.Content(9, 1, 3, 5, 0, (m.Layer(4, 900),)), TIMING), BYTES),
     Packet(
@@ -95,7 +97,7 @@ def again_the_same(packet: Packet) -> None:
         assert payload.tobytes() == packet.payload.tobytes()
         assert check == m.checksum(payload)
         most = LIMIT * FLOAT.itemsize
-        if isinstance(packet.message, m.ContinuousMessage):
+        if isinstance(packet.message, m.ContinuousMessage | m.Mix):
             most = wired.largest_frame(LIMIT, FLOAT)
         assert 0 < payload.nbytes <= most
 

@@ -27,7 +27,7 @@ from decent.worker.means.reductions import MAX_EARLY
 from decent.worker.wire import messages as m
 
 from . import mutations
-from .hostile import CONTINUOUS, EXCHANGES, KINDS, WAVES, Liar
+from .hostile import CONTINUOUS, EXCHANGES, GOSSIP, KINDS, WAVES, Liar
 from .mutations import Tally
 
 COMPLETE = family("complete", 5, rate=1.0)
@@ -222,6 +222,43 @@ def test_a_liar_causes_no_error_in_continuous_means(dense_from: int) -> None:
     assert c.finished()
     assert all(c.workers[me].context.stats.refused > 10 for me in c.workers if me != LIAR)
     tally.show()
+
+
+@pytest.mark.parametrize("dense_from", [0, VALUES + 1], ids=["dense", "sparse"])
+def test_a_liar_causes_no_error_in_gossip(dense_from: int) -> None:
+    """It can spoil its neighbours' models, and then they stop as if they had diverged."""
+    tally = Tally("lies about gossip in one bit")
+    c = cluster(
+        COMPLETE, Gossip(), Poisson(), initial=np.zeros((5, VALUES), "f4"), learner=dither,
+        limits=replace(LIMITS, chunk=VALUES, dense_from=dense_from), codec=codecs.get("sign"),
+        network=Network(COMPLETE, Link(0.02), 1), trace=Forgetful(), steps=15,
+    )  # fmt: skip
+    lies(c, packets(2_500), UNTIL_S, tally, False, [*GOSSIP, *[m.Mix] * 20, *WAVES])
+    c.at(2.0, lambda: c.kill(LIAR))
+    c.run(4 * UNTIL_S)
+    assert all("diverged" in why for me, why in c.down.items() if me != LIAR)
+    assert c.finished()
+    assert all(c.workers[me].context.stats.refused > 10 for me in c.workers if me != LIAR)
+    tally.show()
+
+
+def test_a_damaged_chunk_of_a_gossip_merge_is_never_accepted() -> None:
+    c = cluster(
+        COMPLETE, Gossip(), Poisson(), initial=np.ones((5, 600), "f4"), learner=dither,
+        limits=replace(LIMITS, chunk=600), codec=codecs.get("sign"), steps=3, merge=False,
+    ).run(10)  # fmt: skip
+    encoding, span = c.workers[0].meetings.encoding, slice(0, 600)
+    rounded = encoding.encode(c.workers[0].slots.array[0], span, 0)
+    assert rounded is not None
+    random = Random(mutations.seed())
+    for _ in range(packets(2_000)):
+        payload = encoding.payload_for(1, rounded.values, span, rounded.payload).copy()
+        assert payload.nbytes < rounded.values.nbytes
+        for _ in range(random.choice([0, 1, 1, 9])):
+            payload[random.randrange(payload.size)] = random.randrange(256)
+        payload = payload[: random.choice([None, None, random.randrange(1, payload.size)])]
+        values = encoding.decode(payload, span, 600, np.dtype("f4"), 0, 1)
+        assert values is None or np.array_equal(values, rounded.values)
 
 
 @pytest.mark.parametrize("schedule", [Poisson(), Continuous()], ids=["pairs", "continuous"])

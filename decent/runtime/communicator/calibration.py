@@ -1,4 +1,4 @@
-"""Measure what continuous means cost on this machine, before a communicator starts."""
+"""Measure what the codes of few bits cost on this machine, before a communicator starts."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from decent.schedule import Continuous, stream
 from decent.system import WINDOWS
 from decent.system.tuning import keep_freed_memory
 from decent.worker import Limits
+from decent.worker.codecs import Sign
 from decent.worker.continuous import dense, sparse
 from decent.worker.continuous.budget import FILL
 from decent.worker.continuous.common import PIECE, WIDER
@@ -35,7 +36,8 @@ LEAST_GAIN = 1.15
 def calibrate(spec: CommunicatorSpec) -> CommunicatorSpec:
     """Return `spec` with this machine's costs, and with only as many threads as are of use."""
     limits = spec.settings.limits
-    if not isinstance(spec.schedule, Continuous) or spec.values < limits.dense_from:
+    has_kernels = isinstance(spec.schedule, Continuous) or isinstance(spec.settings.codec, Sign)
+    if not has_kernels or spec.values < limits.dense_from:
         return replace(spec, threads=1)  # a small model costs little next to its messages
     dense.loops()
     gc.freeze()  # so that the collections below are short

@@ -67,7 +67,7 @@ class CommonModel:
             largest = float(np.abs(values).max())
             if not largest < LARGEST:
                 raise ModelError(
-                    f"a parameter is {largest:.3g}, too large for the continuous schedule",
+                    f"a parameter is {largest:.3g}, too large to be sent in a few bits",
                     remedy='if that is intended, set schedule = "everyone"',
                 )
             kind = np.int32 if largest / UNIT < 2**31 - 1 else np.int64

@@ -13,6 +13,7 @@ handle neighbouring values alike. A code's first bit means "negative", and its s
 
 from __future__ import annotations
 
+import copy
 import math
 from functools import cache, cached_property
 from types import ModuleType
@@ -73,6 +74,15 @@ class DenseVector:
     def largest(self) -> int:
         """The largest scale. A negative one counts as larger than any other."""
         return int(self.scales.view(np.uint32).max())
+
+    def scaled(self, factor: float) -> DenseVector:
+        """Return this vector times a `factor` from 0 to 2, rounded. The result has no payload."""
+        if factor == 1:
+            return self
+        result = copy.copy(self)
+        result.scales = np.minimum(np.rint(self.scales * factor), 2**31 - 1).astype(np.int32)
+        result.largest = int(result.scales.max())
+        return result
 
     def add_to(self, target: Array, factor: float = 1, run: RunLoop = run_here) -> None:
         """Add `factor` times this vector to `target`. Integers must have room for the sum."""

@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from decent.worker.progress import ProgressTracker
 from decent.worker.wire import messages as m
 
 SAME, PRIVATE = 1.0, 0.5
@@ -82,6 +83,16 @@ def update_weight_of(members: Sequence[WeightedWorker]) -> UpdateWeight:
         factor = min(MOST_FACTOR, shares[0] * pace / paces[0])
     noise = sum(share**2 / rate for share, rate in zip(shares, rates, strict=True))
     return UpdateWeight(shares[0], factor, rates[0], max(1.0, 1 / noise))
+
+
+def relative_weight(progress: ProgressTracker, weighs_by_speed: bool) -> float:
+    """Return r^γ for a worker that knows only its neighbours, relative to the fastest of them."""
+    part = progress.training.part
+    if not weighs_by_speed or (part is not None and not (part.is_whole and part.share)):
+        return progress.batch_share
+    reports = [progress.report(), *(each for _, each in progress.live_peer_reports())]
+    speed = update_weight_of([WeightedWorker(1.0, each) for each in reports]).speed
+    return float(speed ** (PRIVATE if progress.data_differ else SAME))
 
 
 def _relative_speed(shortest_s: float, step_s: float) -> float:

@@ -34,6 +34,10 @@ class SparseVector(NamedTuple):
     positions: Array
     integers: Array
 
+    def scaled(self, factor: float) -> SparseVector:
+        """Return this vector times `factor`, rounded."""
+        return SparseVector(self.positions, np.rint(self.integers * factor).astype(np.int64))
+
     def add_to(self, target: Array, factor: float) -> None:
         """Add `factor` times this vector to the floats `target`."""
         target[self.positions] += self.integers * factor

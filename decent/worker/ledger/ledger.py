@@ -229,7 +229,7 @@ class Ledger(Instrument):
         self._kept = kept
         self._stepped = stepped
         self._exchanges: dict[tuple[int, bool], entries.Exchange] = {}  # (peer, initiator) → latest
-        self._updates: dict[int, entries.Updates] = {}  # origin → its latest ones
+        self._updates: dict[tuple[int, int], entries.Updates] = {}  # the latest, by root and origin
         self._closed = resumed
         self._written = written
 
@@ -337,9 +337,10 @@ class Ledger(Instrument):
         """Record an update of this `size`, with its projections in the measured chunks."""
         if self._closed:
             return
-        entry = self._updates.get(content.origin)
-        if entry is None or (entry.root, entry.last + 1) != (content.root, content.number):
-            entry = self._updates[content.origin] = entries.Updates(
+        key = content.root, content.origin
+        entry = self._updates.get(key)
+        if entry is None or entry.last + 1 != content.number:
+            entry = self._updates[key] = entries.Updates(
                 0.0, content.root, content.origin, content.number, 0, 0, Number(0), np.zeros(PROBES)
             )
         entry.s = self._rounded_time_s
@@ -349,7 +350,7 @@ class Ledger(Instrument):
         for sums in added:
             entry.added += sums
         if content.number % UPDATES == 0:
-            self._write(self._updates.pop(content.origin))
+            self._write(self._updates.pop(key))
 
     def _dense_chunk(self, chunk: int, positions: Array, values: Array) -> Array:
         """Return a chunk that has `values` at these `positions` of the vector, and else zeros."""

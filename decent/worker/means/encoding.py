@@ -64,8 +64,16 @@ class Encoding:
             return bool(np.isfinite(np.dot(rounded, rounded)))
         return bool(np.linalg.norm(rounded - values) <= self.max_error * np.linalg.norm(values))
 
+    def payload_for(self, peer: int, values: Array, span: slice, coded: Array) -> Array:
+        """Return what `peer` is sent for `values` that were rounded and `coded`."""
+        return coded
+
+    def coded_in(self, payload: Array, size: int) -> Array:
+        """Return what is needed to pass on the `size` values of a compressed `payload`."""
+        return payload
+
     def decode(
-        self, payload: Array, span: slice, size: int, dtype: DType, agreed: int
+        self, payload: Array, span: slice, size: int, dtype: DType, agreed: int, peer: int = -1
     ) -> Array | None:
         """Return the `size` values that a payload stands for, or None if it cannot be decoded."""
         if payload.nbytes == size * dtype.itemsize:

@@ -25,7 +25,7 @@ after its training ends; the others continue without it. They also do while it i
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -66,6 +66,8 @@ class PeriodicAveraging(AllReduceRounds):
     slots: Slots
     codec: Codec = field(default_factory=Codec)
     weight: float = 1.0
+    batch_share: Callable[[], float] = lambda: 1.0
+    """returns the worker's part of each batch, by which its weight is multiplied"""
     changes: ModelChangeMonitor | None = None  # set by `begin_reporting`
     begun: int = 0  # the number of the next part
     downloading: bool = False  # has no parameters yet, so it takes part in no mean
@@ -212,7 +214,8 @@ class PeriodicAveraging(AllReduceRounds):
         latest = self._latest.get(number % self.parts) if self._slow else None
         encoding = self._encoding(latest)
         first_tree = self._first_tree(number)
-        reduction = self.begin(round, vector, share * self.weight, first_tree, encoding, report)
+        weight = share * self.weight * self.batch_share()
+        reduction = self.begin(round, vector, weight, first_tree, encoding, report)
         if number % self.parts == 0:  # the other parts follow at all workers
             self._announce_all_reduce(reduction)
         closed = [round for round, reduction in self.items() if reduction.closed]

@@ -3,11 +3,12 @@ the run, of which there are two kinds: `PeriodicAveraging` and `ContinuousMeans`
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from decent.worker.means.encoding import Encoding
+from decent.worker.means.meetings import Meetings
 from decent.worker.means.missed_peers import ANSWER, QUESTION, MissedPeers
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.means.reductions import AllReduceRounds
@@ -62,6 +63,9 @@ class FinalAllReduces(AllReduceRounds):
     """The all-reduces after training. Round 0 is the final merge of the models."""
 
     means: RunningMeans
+    meetings: Meetings
+    prepare: Callable[[TreeAllReduce], None]
+    """is called once for the final merge, when all other averaging has finished"""
 
     def __post_init__(self) -> None:
         self._missed = MissedPeers(self.context, self.topology, self.peers)
@@ -100,28 +104,46 @@ class FinalAllReduces(AllReduceRounds):
     def poll(self, exchanging: bool = False) -> None:
         """Send the due messages of the averaging rounds and of the final merge.
 
-        The merge waits while an exchange or a round is open, or a neighbour is suspected dead.
+        The merge waits while an exchange, a round or a meeting is open, or a neighbour is
+        suspected dead.
         """
         self.means.poll()
+        self.meetings.poll(exchanging or self.means.open)
         if self._missed.undecided:
             self._resolve_suspected_peers()
-        if exchanging or self.means.open or self._missed.undecided:
+        if not self or exchanging or self._is_averaging or self._missed.undecided:
             return
         if 0 in self and not self[0].polled:
-            self.means.prepare_merge(self[0])
+            self.prepare(self[0])
+        if 0 in self and not self[0].started:
+            self._contribute_last_meeting(self[0])
         super().poll()
+
+    @property
+    def _is_averaging(self) -> bool:
+        return self.means.open or self.meetings.is_open
+
+    def _contribute_last_meeting(self, merge: TreeAllReduce) -> None:
+        """If all have met after the last step, keep the model that the script has saved then."""
+        result = self.meetings.result
+        if result is not None and merge.vector is not result:
+            merge.vector = result
+            merge.encoding = Encoding(reference=result, is_result=True)
 
     def next_s(self, exchanging: bool = False) -> float:
         """Return the time at which `poll` has to be called next."""
+        next_s = min(self.means.next_s(), self.meetings.next_s(exchanging or self.means.open))
         if self._missed.undecided:
-            return min(self.means.next_s(), self._missed.next_s())
-        waits = exchanging or self.means.open
-        return min(self.means.next_s(), math.inf if waits else super().next_s())
+            return min(next_s, self._missed.next_s())
+        return next_s if exchanging or self._is_averaging else min(next_s, super().next_s())
 
     def send_heartbeats(self) -> None:
-        self._forget_old_tree_neighbours([*self.values(), *self.means.trees()])
+        self._forget_old_tree_neighbours(
+            [*self.values(), *self.means.trees(), *self.meetings.values()]
+        )
         self.means.send_heartbeats()
-        if not self.means.open:
+        self.meetings.send_heartbeats()
+        if not self._is_averaging:
             super().send_heartbeats()
             if all(reduction.closed for reduction in self.values()):
                 self.tree_neighbours.clear()
@@ -137,6 +159,7 @@ class FinalAllReduces(AllReduceRounds):
 
     def exclude(self, dead: set[int]) -> None:
         self.means.exclude(dead)
+        self.meetings.exclude(dead)
         super().exclude(dead)
 
     def tell_excluded(self, peer: int) -> None:

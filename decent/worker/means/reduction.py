@@ -42,6 +42,9 @@ from decent.worker.means.encoding import Encoding
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 
+FIRST_MEAN = 1 << 40
+"""the round of the first mean during the run (see `intervals`); the final merge is round 0"""
+
 Tree = dict[int, int | None]
 """the parent of each worker that is alive; that of the root is None"""
 
@@ -313,17 +316,18 @@ class TreeAllReduce:
             "verdict": self._outlier_verdict_to_send,
         }
         if peer in self._receivers(chunk):
-            payload = self._encode_chunk(chunk)
+            payload = self._encode_chunk(peer, chunk)
             self._send(peer, m.Result, payload, of=self._result_dead, weight=self.total, **fields)
         else:
             weight = self._sum_to_mean(chunk)
-            self._send(peer, m.Partial, self._encode_chunk(chunk), weight=weight, **fields)
+            self._send(peer, m.Partial, self._encode_chunk(peer, chunk), weight=weight, **fields)
 
-    def _encode_chunk(self, chunk: int) -> Array:
-        """Return the bytes of a chunk: encoded, or the values themselves."""
+    def _encode_chunk(self, peer: int, chunk: int) -> Array:
+        """Return the bytes of a chunk for `peer`: encoded, or the values themselves."""
+        span = self._chunk_span(chunk)
         if chunk in self._encoded:
-            return self._encoded[chunk]
-        return self._values[self._chunk_span(chunk)].copy().view(np.uint8)
+            return self.encoding.payload_for(peer, self._values[span], span, self._encoded[chunk])
+        return self._values[span].copy().view(np.uint8)
 
     # receiving
 
@@ -388,7 +392,8 @@ class TreeAllReduce:
         if payload is None or chunk >= self.chunks:
             return False
         size = self._values[span].size
-        values = self.encoding.decode(payload, span, size, self._values.dtype, message.reference)
+        dtype = self._values.dtype
+        values = self.encoding.decode(payload, span, size, dtype, message.reference, message.src)
         if values is None:
             return False
         self._send(message.src, m.Taken, chunk=chunk, asked_s=message.asked_s)
@@ -408,7 +413,7 @@ class TreeAllReduce:
             self._values[span] = values
             self._encoded.pop(chunk, None)
             if payload.nbytes < values.nbytes and message.reference == self._agreed:
-                self._encoded[chunk] = payload
+                self._encoded[chunk] = self.encoding.coded_in(payload, size)
             self.total = message.weight
             self.verdict = message.verdict or m.Verdict()
             parent = self._place_in_tree(chunk).parent
@@ -492,12 +497,12 @@ class TreeAllReduce:
         Then the result is still the mean of all contributions.
         """
         span = self._chunk_span(chunk)
-        is_final = self.round == 0
+        is_final = self.round < FIRST_MEAN
         if not is_final and not self._place_in_tree(chunk).children:
             self.vector[span] = rounded
             return
         change = (rounded - self._values[span]) * rounded.dtype.type(total / self.weight)
-        if is_final:  # the vector is the worker's own model, which training is saving now
+        if is_final:  # the vector is the worker's own model, which training may be saving now
             sums = self.context.instrument.sums_of(chunk, change)
             self.rounded = sums if self.rounded is None else self.rounded + sums
         else:

@@ -16,6 +16,7 @@ from decent.topology import Topology
 from decent.worker.context import Context
 from decent.worker.flow import ChunkStream
 from decent.worker.means.encoding import Encoding
+from decent.worker.means.reduction import FIRST_MEAN as FIRST_MEAN
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array
@@ -25,8 +26,6 @@ MAX_WEIGHT = 1e200
 """maximum weight of a worker, so that the sum over all workers is finite"""
 MAX_EARLY = 4
 """early messages that are stored, for each worker"""
-FIRST_MEAN = 1 << 40
-"""the round of the first mean during the run (see `means`); the final merge is round 0"""
 
 
 @dataclass(eq=False)

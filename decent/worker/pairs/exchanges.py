@@ -131,18 +131,16 @@ class Exchanges:
 
     def poll(self) -> None:
         """Send what was waiting for bandwidth, and repeat requests without a reply."""
-        bucket = self.context.bucket
-        while bucket.queue and bucket.open:
-            item = bucket.queue.pop(next(iter(bucket.queue)))
-            if isinstance(item, m.Packet):
-                self.context.post(item)
-            elif item in self.open:
-                self._send_more_chunks(self.peers[item])
+        self.context.send_waiting_payloads(self._resume_exchange)
         for exchange in self.open.values():
             for chunk in exchange.overdue_chunks():
                 action = partial(self._resend_request, self.peers[exchange.peer], exchange, chunk)
                 key = "again", exchange.peer, chunk
                 self.context.deferred.run(key, action, self.context.now_s)
+
+    def _resume_exchange(self, peer: int) -> None:
+        if peer in self.open:
+            self._send_more_chunks(self.peers[peer])
 
     def _resend_request(self, peer: Peer, exchange: Exchange, chunk: int) -> None:
         if self.open.get(peer.id) is not exchange or chunk not in exchange.in_flight:
@@ -158,6 +156,18 @@ class Exchanges:
         """Return the time at which `poll` has to be called next."""
         retry_s = min((each.retry_at_s() for each in self.open.values()), default=math.inf)
         return min(retry_s, self.context.bucket.next_s())
+
+    def receive(self, peer: Peer, packet: m.Packet, refusal: str = "") -> None:
+        """Handle a peer's message. With a `refusal`, requests are declined."""
+        message = packet.message
+        if isinstance(message, m.ChunkRequest):
+            self.on_request(peer, packet, refusal)
+        elif isinstance(message, m.Reply):
+            self.on_reply(peer, packet)
+        elif isinstance(message, m.Decline):
+            self.on_decline(peer, message)
+        elif isinstance(message, m.Settled):
+            self.on_settled(peer, message)
 
     # the responder
 
@@ -340,6 +350,10 @@ class Exchanges:
                 seq=peer.answers.seq,
                 chunks=sorted(peer.answers.replies),
             )
+
+    def forget(self, peer: int) -> None:
+        """Forget what was agreed with a `peer` that has restarted."""
+        self.mixing.forget(peer)
 
     def close(self) -> None:
         """Report the chunks that are in flight when this worker ends."""

@@ -240,7 +240,8 @@ class PartChooser:
         has_part = share or self.share_at(max(positions.step, self._divisions[-1].step))
         if positions.lead - positions.step > (positions.far if has_part else positions.tolerance):
             self.skips_to = max(self.skips_to, positions.lead)
-        if self.stage is PartStage.DIVIDING and self._me == min(offers) and not self._is_near_end:
+        is_planner = self._me == min(offers) and not self._fixed_among
+        if self.stage is PartStage.DIVIDING and is_planner and not self._is_near_end:
             self._plan(offers)
 
     @property

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from decent.worker.context import Context
+from decent.worker.gossip.exchanges import EdgeGossip
 from decent.worker.pairs.exchanges import Exchanges
 
 RETRY_S = 0.2
@@ -28,8 +29,7 @@ class Departure:
     """A graceful exit: passes a worker's progress to its neighbours, until `done`."""
 
     context: Context
-    exchanges: Exchanges
-    began: bool = False
+    exchanges: Exchanges | EdgeGossip
     reached: list[int] = field(default_factory=list)
     """the neighbours with which the last exchange is complete"""
     _waiting: list[int] = field(default_factory=list)
@@ -47,10 +47,14 @@ class Departure:
         worker's changes, or None while these are in flight.
         """
         self._received_by = received_by
-        self.began = True
+        self.context.is_leaving = True
         self._waiting = [*self.exchanges.peers]
         self._end_s = self.context.now_s + within_s
         self._retry_s = self.context.now_s
+
+    @property
+    def began(self) -> bool:
+        return self.context.is_leaving
 
     @property
     def done(self) -> bool:

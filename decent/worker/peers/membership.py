@@ -23,6 +23,7 @@ from typing import Any
 
 from decent.errors import NoOtherWorker, PeerRefused
 from decent.worker.context import Context
+from decent.worker.gossip.exchanges import EdgeGossip
 from decent.worker.means.merges import FinalAllReduces
 from decent.worker.pairs.exchanges import Exchanges
 from decent.worker.peers.peer import Peer, ReplyCache
@@ -39,7 +40,7 @@ class Membership:
 
     context: Context
     identity: dict[str, Any]
-    exchanges: Exchanges
+    exchanges: Exchanges | EdgeGossip
     reductions: FinalAllReduces
     progress: ProgressTracker
     beat_at_s: float = -math.inf
@@ -97,9 +98,10 @@ class Membership:
         """Prepare for a peer that has just started, or has restarted and remembers nothing."""
         if peer.has_sent_hello:
             self.exchanges.abandon_all(peer, "the peer has restarted")
-            self.exchanges.mixing.forget(peer.id)
+            self.exchanges.forget(peer.id)
             self.context.trace("fault", what="peer restarted", peer=peer.id)
             self.reductions.means.exclude({peer.id})
+            self.reductions.meetings.exclude({peer.id})
             if self.reductions.started:  # what it contributed before the restart is lost
                 peer.state = "dead"
                 self.reductions.exclude({peer.id})

@@ -185,7 +185,7 @@ def _typed_payload(
     number = np.dtype(np.uint8) if isinstance(message, m.Coded) else dtype
     size = len(memory)
     most = limit * dtype.itemsize
-    if isinstance(message, m.ContinuousMessage):
+    if isinstance(message, m.ContinuousMessage | m.Mix):
         most = largest_frame(limit, dtype)
     if not 0 < size <= most or size % number.itemsize:
         raise ProtocolError(

@@ -632,8 +632,43 @@ class Values(ContinuousMessage, frozen=True):
     mark: Mark
 
 
-WithPayload = (Request, Reply, Shown, Partial, Result, Update, Proposal, Values)
-Coded = (Request, Reply, Partial, Result, Update, Proposal, Values)
+class Terms(msgspec.Struct, frozen=True, array_like=True):
+    """The metadata of one end's half of an exchange in one bit (see `gossip.edge`).
+
+    `layers` are as in an update, or 0 if nothing has changed. `check` is a checksum of the edge's
+    vector z. The exchange changes the models only if both halves say that it `mixes`.
+    """
+
+    layers: Layers | Annotated[int, msgspec.Meta(ge=0, le=2)]
+    weight: OwnWeight
+    mixes: bool
+    check: Check
+
+
+class Mix(ExchangeMessage, frozen=True):
+    """One end's half of exchange `seq` of the piece `chunk`. It `asks` if it lacks the other half.
+
+    `delay_s` is the arrival time of the addressee's latest half, minus its `sent_s`. The sender's
+    processor has no time for another exchange during `busy_s`.
+    """
+
+    generation: Count
+    chunk: Count
+    terms: Terms
+    asks: bool
+    sent_s: Seconds
+    delay_s: Real | None
+    busy_s: Duration
+
+
+class Reset(ExchangeMessage, frozen=True):
+    """Says that the sender has begun this `generation` of the edge's vector z."""
+
+    generation: Count
+
+
+WithPayload = (Request, Reply, Shown, Partial, Result, Update, Proposal, Values, Mix)
+Coded = (Request, Reply, Partial, Result, Update, Proposal, Values, Mix)
 SideChannel = (Beat, Taken, Status)
 """small messages that measure the round trip. They have their own connection, so that they do not
 wait behind payloads"""

@@ -1,0 +1,219 @@
+"""One end of an edge: what it sends in an exchange, and how it mixes that with the peer's half.
+
+Both ends keep the same vector z, in integers. With Q the code of continuous means (`dense`, or
+`sparse` where that does not suit), and a the peer's share of the two weights, an exchange is
+
+    q_i = Q(x_i − z)        x_i += a·(q_j − q_i)        z += (1 − a)·q_i + a·q_j
+
+at worker i, and the same with i and j swapped at worker j. So the weighted sum of the two models
+stays, and what was not sent stays in x − z. Each piece of the model has its own exchanges.
+
+z begins as the initial model. If the ends find that their copies differ, as after a restart, both
+begin a new *generation* with z = 0. Its first exchanges only move z, until that has reached the
+models; mixing before then would add the error of the code for whole parameters.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import msgspec
+import numpy as np
+
+from decent.errors import ProtocolError
+from decent.worker.context import Context
+from decent.worker.continuous import dense, sparse
+from decent.worker.continuous.common import LARGEST, UNIT, CommonModel
+from decent.worker.continuous.dense import Changes, DenseVector
+from decent.worker.continuous.sparse import SparseVector
+from decent.worker.slots import Array, Slots
+from decent.worker.wire import messages as m
+from decent.worker.wire.frames import largest_frame
+
+PIECES = 32
+"""A model has about so many pieces or more, so that each is mixed soon after it is read."""
+RESOLUTION = 2 * UNIT
+"""of q, so that half of it is a whole number of z's units"""
+SETTLED = 0.95
+"""z has reached the models when an exchange leaves this share of the distance, or more"""
+CHECKED = 64
+"""the approximate number of values of z that the ends compare in an exchange"""
+
+Vector = DenseVector | SparseVector
+
+
+class Half(NamedTuple):
+    """What one end contributes to an exchange, as it is sent and decoded."""
+
+    terms: m.Terms
+    payload: Array
+    vector: Vector
+
+
+@dataclass
+class Piece:
+    """The state of one piece of the model on an edge."""
+
+    number: int = 0
+    """of the next exchange, or the open one"""
+    sent: Half | None = None
+    """this end's half of the open exchange"""
+    previous: Half | None = None
+    """its half of the exchange before, which the peer may not have received"""
+    distance: float | None = None
+    """‖x − z‖ before the latest exchange while z approaches the models, and None afterwards"""
+
+
+class EdgeModel:
+    """The vector z of one edge, and the arithmetic of its exchanges.
+
+    Call `encode` and `mix` only while holding the state's lock.
+    """
+
+    def __init__(self, context: Context, slots: Slots) -> None:
+        self._context = context
+        self._slots = slots
+        is_large = slots.values >= context.limits.dense_from
+        self._has_dense_code = is_large and slots.array.dtype == np.float32
+        self.z = CommonModel(slots, context.run_loop if self._has_dense_code else None, PIECES)
+        self.generation = 0
+        self.pieces = [Piece() for _ in self.z.spans]
+
+    def begin_generation(self, generation: int) -> None:
+        """Forget z and all exchanges."""
+        self.generation = generation
+        self.z.clear()
+        self.pieces = [Piece(distance=math.inf) for _ in self.z.spans]
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether z has reached this end's model in all pieces."""
+        return all(piece.distance is None for piece in self.pieces)
+
+    def checksum(self, piece: int) -> int:
+        """Return a checksum of z: of all values before the first exchange, later of a sample."""
+        values = self.z.pieces[piece]
+        if self.pieces[piece].number:
+            values = values[:: values.size // CHECKED | 1].astype(np.int64)
+        return m.checksum(values)
+
+    def encode(self, piece: int, weight: float) -> Half | None:
+        """Return this end's half of the next exchange, or None if training has diverged."""
+        slots = self._slots
+        if len(slots.array) > 1:
+            for chunk in self.z.chunks[piece]:
+                slots.drift(chunk, self._context.time)
+        changes = self.z.changes(piece)
+        if changes.reach(LARGEST):
+            return None
+        state = self.pieces[piece]
+        if state.distance is not None:
+            state.distance = changes.norm if changes.norm < SETTLED * state.distance else None
+        mixes = state.distance is None
+        layers, payload, vector = self._compress(changes, bits=1 if mixes else 2)
+        return Half(m.Terms(layers, weight, mixes, self.checksum(piece)), payload, vector)
+
+    def _compress(self, changes: Changes, bits: int) -> tuple[m.Layers | int, Array, Vector]:
+        if self._has_dense_code:
+            encoded = dense.encode_if_suited(changes, bits, RESOLUTION, self._context.run_loop)
+            if encoded is not None:
+                vector, _ = encoded
+                return vector.bits, vector.payload, vector
+        limit = largest_frame(self._slots.chunk, self._slots.array.dtype)
+        share = sparse.density_for_bits(bits)
+        largest = sparse.encode_within(changes.values, share, RESOLUTION, limit)
+        if largest is None:
+            return 0, np.zeros(1, np.uint8), _no_change()
+        return largest.layers, largest.payload, largest.vector
+
+    def decode(self, piece: int, terms: m.Terms, payload: Array) -> Half:
+        """Decode a half of an exchange. Raises ProtocolError if it is malformed."""
+        size = self.z.size(piece)
+        payload = payload.copy()  # its memory may belong to a socket
+        if not isinstance(terms.layers, int):
+            if max(layer.magnitude for layer in terms.layers) * RESOLUTION > LARGEST:
+                raise ProtocolError("malformed exchange: a value is too large")
+            return Half(terms, payload, sparse.decode(terms.layers, payload, size))
+        if not terms.layers:
+            return Half(terms, payload, _no_change())
+        if not self._has_dense_code:
+            raise ProtocolError("malformed exchange: this model has no dense code")
+        return Half(terms, payload, dense.decode(terms.layers, payload, size))
+
+    def mix(self, piece: int, ours: Half, theirs: Half) -> tuple[Vector, Vector]:
+        """Complete an exchange. Return what the two halves have added to z, ours first."""
+        total = ours.terms.weight + theirs.terms.weight
+        own_share = ours.terms.weight / total if total else 0.5
+        peer_share = theirs.terms.weight / total if total else 0.5
+        given = ours.vector.scaled(2 * own_share)
+        taken = theirs.vector.scaled(2 * peer_share)
+        self._add_to_z(piece, given)
+        if ours.terms.mixes and theirs.terms.mixes:
+            self._take(piece, taken, ours.vector, -peer_share * RESOLUTION)
+        else:
+            self._add_to_z(piece, taken)
+        state = self.pieces[piece]
+        state.number += 1
+        state.sent = None
+        state.previous = ours
+        return given, taken
+
+    def _add_to_z(self, piece: int, vector: Vector) -> None:
+        if isinstance(vector, DenseVector) or vector.positions.size:
+            self.z.add(piece, vector)
+
+    def _take(self, piece: int, taken: Vector, own: Vector, factor: float) -> None:
+        """Add `taken` to z and to the parameters, and `factor` times `own` to the parameters."""
+        slots = self._slots
+        chunks = self.z.chunks[piece]
+        span = self.z.spans[piece]
+        mix = slots.system.mix.tolist()
+        if isinstance(taken, DenseVector) and isinstance(own, DenseVector) and mix == [0.5]:
+            change = (taken, UNIT), (own, factor)
+            earlier = slots.before_dense_change(chunks, change)
+            z = self.z.make_room(piece, taken)
+            dense.receive(z, slots.array[0, span], earlier, *change, self._context.run_loop)
+            for scaled in change:
+                slots.instrument.on_dense(chunks, *scaled)
+            return
+        self._add_to_z(piece, taken)
+        moved = np.zeros(self.z.size(piece), slots.array.dtype)
+        taken.add_to(moved, UNIT)
+        own.add_to(moved, factor)
+        time = self._context.time
+        for chunk in chunks:
+            part = moved[slots.slice_of(chunk).start - span.start :][: slots.size(chunk)]
+            slots.drift(chunk, time)
+            for slot, coefficient in zip(slots.system.slots, mix, strict=True):
+                slots.overwrite(chunk, time, slot, slots.read(chunk, slot) + 2 * coefficient * part)
+
+    # checkpoints
+
+    def state(self) -> dict[str, Any]:
+        """Return the state for a checkpoint. Arrays are not copied."""
+        pieces = [
+            [each.number, _stored(each.sent), _stored(each.previous), each.distance]
+            for each in self.pieces
+        ]
+        return {"generation": self.generation, "z": self.z.pieces, "pieces": pieces}
+
+    def restore(self, state: dict[str, Any]) -> None:
+        """Continue from a checkpoint."""
+        self.generation = state["generation"]
+        self.z.set_pieces(list(state["z"]))
+        for piece, (number, *stored, distance) in enumerate(state["pieces"]):
+            sent, previous = (
+                each and self.decode(piece, msgspec.convert(each[0], m.Terms), each[1])
+                for each in stored
+            )
+            self.pieces[piece] = Piece(number, sent, previous, distance)
+
+
+def _stored(half: Half | None) -> list[Any] | None:
+    return None if half is None else [msgspec.to_builtins(half.terms), half.payload]
+
+
+def _no_change() -> SparseVector:
+    return SparseVector(np.zeros(0, np.int64), np.zeros(0, np.int64))

@@ -1,0 +1,385 @@
+"""The protocol of gossip in one bit: when each piece is exchanged, and how losses are repaired.
+
+A contact of the schedule begins a *round* on its edge, in which each piece has one exchange (see
+`edge`). The other end joins in with the first piece that it receives, so both send without waiting
+for each other. A half that arrives before this end has sent its own is answered at once. An end
+sends its half again until it has the peer's, and keeps it for one more exchange.
+
+Contacts are skipped while the edge is busy, except for one, and it has at most one round for each
+step. The pieces in flight are limited by the link's delay (`flow`), and by the time that both
+processors may spend. So each edge runs at the rate of its schedule, or at what it can carry.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from decent.errors import ProtocolError
+from decent.worker.context import Context
+from decent.worker.continuous.common import UNIT
+from decent.worker.continuous.dense import DenseVector
+from decent.worker.flow import ChunkStream, RoundTrip, SendWindow
+from decent.worker.gossip.edge import EdgeModel, Half, Vector
+from decent.worker.pairs.mixing import ChunkMixer
+from decent.worker.peers.peer import Peer
+from decent.worker.slots import Array
+from decent.worker.wire import messages as m
+
+MOST_OPEN = 2
+"""exchanges of one piece that a worker may have open. More would overshoot"""
+MESSAGE_S = 3e-4
+"""the processor's time for the messages of an exchange, whatever their size"""
+
+
+@dataclass
+class Edge:
+    """The exchanges with one `peer`. `stream.queue` has the pieces that this round still lacks."""
+
+    peer: Peer
+    model: EdgeModel
+    stream: ChunkStream
+    round: int = 0
+    """the number of exchanges that each piece has after the present round"""
+    round_step: int = -1  # the local step at which that began
+    is_wanted: bool = False  # by a contact that waits for its round
+    free_s: float = -math.inf  # when the peer's processor has time again
+    delay_s: float | None = None  # of the peer's latest half, plus the offset between the clocks
+    late: set[int] = field(default_factory=set)  # open pieces that were sent again
+
+    @property
+    def is_idle(self) -> bool:
+        return not (self.stream.queue or self.stream.in_flight)
+
+
+class EdgeGossip:
+    """Runs one worker's exchanges in one bit, in the place of `pairs.exchanges.Exchanges`.
+
+    `weight` returns the worker's present weight. While it `is_paused`, it only answers.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        mixing: ChunkMixer,
+        peers: Mapping[int, Peer],
+        weight: Callable[[], float],
+        is_paused: Callable[[], bool],
+    ) -> None:
+        self.context = context
+        self.mixing = mixing
+        self.peers = peers
+        self.slots = mixing.slots
+        self.edges = {
+            number: Edge(peer, EdgeModel(context, self.slots), self._new_stream())
+            for number, peer in peers.items()
+        }
+        self._weight = weight
+        self._is_paused = is_paused
+        self._turns = [*self.edges.values()]  # the edge that has waited longest is first
+        self._free_s = -math.inf  # when this worker's processor has time again
+        self._waits = False  # for the guard of the state
+
+    def _new_stream(self) -> ChunkStream:
+        return ChunkStream(self.context, RoundTrip(), SendWindow(size=1.0, least=1))
+
+    def begin(self) -> None:
+        """Make the parameters the z of each edge without one. They share one copy at first."""
+        first: list[Array] = []
+        for edge in self.edges.values():
+            z = edge.model.z
+            if not z.pieces and not first:
+                z.copy_from(self.slots.array[0], self.context.keep_alive)
+                first = z.snapshot()
+            elif not z.pieces:
+                z.set_pieces(list(first))
+
+    @property
+    def open(self) -> list[int]:
+        """The living peers with which an exchange is open, or a round is to go on."""
+        has_turn = not self._is_paused()
+        return [
+            number
+            for number, edge in self.edges.items()
+            if edge.peer.state != "dead"
+            and (edge.stream.in_flight or (has_turn and edge.stream.queue))
+        ]
+
+    @property
+    def has_work(self) -> bool:
+        """Whether the parameters are needed after the running step."""
+        return any(edge.is_wanted or not edge.is_idle for edge in self.edges.values())
+
+    # rounds
+
+    def start(self, peer: Peer) -> None:
+        """Begin a round with `peer` as soon as the edge is free, or count why it is skipped."""
+        edge = self.edges[peer.id]
+        if peer.state != "alive" or not peer.is_handshake_complete:
+            state = "expected" if peer.state == "alive" else peer.state
+            self.context.stats.skipped[f"peer {state}"] += 1
+        else:
+            edge.is_wanted = True
+            self._begin_round_if_due(edge)
+
+    def _begin_round_if_due(self, edge: Edge) -> None:
+        if not edge.is_idle or edge.peer.state != "alive":
+            return
+        is_new = self.context.clock.steps > edge.round_step or self.context.is_leaving
+        if (edge.is_wanted and is_new) or (edge.model.generation and not edge.model.is_settled):
+            self._join_round(edge, edge.round + 1)
+
+    def _join_round(self, edge: Edge, round: int) -> None:
+        edge.round = round
+        edge.round_step = self.context.clock.steps
+        edge.is_wanted = False
+        edge.stream.queue.clear()
+        edge.stream.queue.extend(
+            number
+            for number, piece in enumerate(edge.model.pieces)
+            if piece.number < round and piece.sent is None
+        )
+        self.context.stats.started += 1
+
+    def poll(self) -> None:
+        """Send the halves that are due, and repeat those without an answer."""
+        context = self.context
+        context.send_waiting_payloads()
+        for edge in self.edges.values():
+            if edge.stream.in_flight and edge.peer.state != "dead":
+                for piece in edge.stream.overdue_chunks():
+                    context.stats.repeated += 1
+                    edge.late.add(piece)
+                    self._send(edge, piece, edge.model.pieces[piece].number, asks=True)
+        if self._is_paused():
+            return
+        for edge in self.edges.values():
+            self._begin_round_if_due(edge)
+        if not self._waits and self._next_opening_s() <= context.now_s:
+            self._waits = True
+            context.deferred.run("gossip", self._open_next_exchange, context.now_s)
+
+    def next_s(self) -> float:
+        """Return the time at which `poll` has to be called next."""
+        times_s = [self.context.bucket.next_s()]
+        if not (self._waits or self._is_paused()):
+            times_s.append(self._next_opening_s())
+        for edge in self.edges.values():
+            if edge.stream.in_flight and edge.peer.state != "dead":
+                times_s.append(edge.stream.retry_at_s())
+        return min(times_s)
+
+    def _next_opening_s(self) -> float:
+        """Return the time at which this worker may open another exchange."""
+        times_s = [edge.free_s for edge in self._turns if self._next_piece(edge) is not None]
+        return max(min(times_s, default=math.inf), self._free_s, self.context.bucket.open_s)
+
+    def _next_piece(self, edge: Edge) -> int | None:
+        """Return the piece that `edge` can exchange next, if its window has room."""
+        if not edge.stream.open or edge.peer.state != "alive":
+            return None
+        for piece in edge.stream.queue:
+            others = (
+                piece in each.stream.in_flight and piece not in each.late for each in self._turns
+            )
+            if sum(others) < MOST_OPEN:
+                return piece
+        return None
+
+    def _open_next_exchange(self) -> None:
+        for edge in self._turns:
+            piece = self._next_piece(edge)
+            if piece is None or edge.free_s > self.context.now_s or self._is_paused():
+                continue
+            if self._encode(edge, piece):
+                edge.stream.on_sent(piece)
+                self._send(edge, piece, edge.model.pieces[piece].number, asks=True)
+            self._turns = [*(each for each in self._turns if each is not edge), edge]
+            break
+        self._waits = False
+
+    # one exchange
+
+    def _encode(self, edge: Edge, piece: int) -> bool:
+        """Make this end's half of a piece's next exchange; return False if it has diverged."""
+        context = self.context
+        model = edge.model
+        context.before_use(model.z.chunks[piece][0], True)
+        half = model.encode(piece, self._weight())
+        if half is None:
+            context.fail_diverged()
+            return False
+        model.pieces[piece].sent = half
+        if piece in edge.stream.queue:
+            edge.stream.queue.remove(piece)
+        costs = context.limits.costs
+        value_s = costs.send_s + costs.receive_s
+        if not isinstance(half.vector, DenseVector):
+            value_s = costs.scan_s + costs.sparse_s * 2 * half.vector.positions.size / model.z.size(
+                piece
+            )
+        work_s = (MESSAGE_S + value_s * model.z.size(piece)) / context.limits.effort
+        self._free_s = max(self._free_s, context.now_s - work_s) + work_s
+        context.stats.models_sent += half.payload.nbytes / self.slots.array[0].nbytes
+        return True
+
+    def _send(self, edge: Edge, piece: int, number: int, asks: bool) -> None:
+        state = edge.model.pieces[piece]
+        half = state.sent if number == state.number else state.previous
+        assert half is not None
+        now_s = self.context.now_s
+        self.context.send(
+            edge.peer.id,
+            m.Mix,
+            half.payload,
+            to_epoch=edge.peer.epoch,
+            generation=edge.model.generation,
+            seq=number,
+            chunk=piece,
+            terms=half.terms,
+            asks=asks,
+            sent_s=now_s,
+            delay_s=edge.delay_s,
+            busy_s=min(m.LONGEST_S, max(0.0, self._free_s - now_s)),
+        )
+
+    def receive(self, peer: Peer, packet: m.Packet, refusal: str = "") -> None:
+        """Handle a peer's message. With a `refusal`, no further exchange is made."""
+        message = packet.message
+        edge = self.edges[peer.id]
+        if not isinstance(message, m.Mix | m.Reset) or not edge.model.z.pieces:
+            return
+        if message.generation > edge.model.generation:
+            self._begin_generation(edge, message.generation)
+        if isinstance(message, m.Mix) and packet.payload is not None:
+            try:
+                self._on_half(edge, message, packet.payload, refusal)
+            except ProtocolError as error:
+                self.context.refuse(str(error))
+
+    def _on_half(self, edge: Edge, message: m.Mix, payload: Array, refusal: str) -> None:
+        model = edge.model
+        piece = message.chunk
+        if piece >= len(model.pieces):
+            raise ProtocolError(f"malformed exchange: there is no piece {piece} of the model")
+        if message.generation < model.generation:
+            self._announce_generation(edge)
+            return
+        state = model.pieces[piece]
+        if message.seq < state.number:
+            self.context.stats.duplicates += 1
+            if message.asks and message.seq == state.number - 1:
+                self._send(edge, piece, message.seq, asks=False)
+            return
+        if refusal or (message.seq == state.number + 1 and state.sent is not None):
+            return  # the peer will repeat it
+        theirs = model.decode(piece, message.terms, payload)
+        check = state.sent.terms.check if state.sent else model.checksum(piece)
+        if message.seq > state.number or message.terms.check != check:
+            self.repair(edge.peer.id)
+            return
+        is_answer = state.sent is None
+        if is_answer and not self._encode(edge, piece):
+            return
+        self._measure_link(edge, message)
+        if is_answer:
+            self._send(edge, piece, state.number, asks=False)
+        if state.number >= edge.round:
+            self._join_round(edge, state.number + 1)
+        self._complete(edge, piece, theirs)
+
+    def _measure_link(self, edge: Edge, message: m.Mix) -> None:
+        """Adjust the window to the delays in both directions, whose sum is the round trip."""
+        now_s = self.context.now_s
+        edge.delay_s = now_s - message.sent_s
+        edge.free_s = now_s + min(message.busy_s, self.context.limits.silent_s)
+        edge.late.discard(message.chunk)
+        if message.delay_s is None:
+            edge.stream.in_flight.pop(message.chunk, None)
+        else:
+            took_s = min(edge.delay_s + message.delay_s, self.context.limits.dead_s)
+            edge.stream.on_reply(message.chunk, now_s - max(0.0, took_s))
+
+    def _complete(self, edge: Edge, piece: int, theirs: Half) -> None:
+        context = self.context
+        model = edge.model
+        ours = model.pieces[piece].sent
+        assert ours is not None
+        added = model.mix(piece, ours, theirs)
+        for origin, vector in zip((context.me, edge.peer.id), added, strict=True):
+            self._show_to_ledger(edge, piece, origin, vector)
+        if model.pieces[piece].number < edge.round:  # the peer is a round ahead
+            edge.stream.queue.append(piece)
+        if not (ours.terms.mixes and theirs.terms.mixes):
+            return
+        size = model.z.size(piece)
+        context.stats.values_mixed += size
+        self.mixing.meter.count(size / self.slots.values, context.time)
+        if edge.is_idle:
+            context.stats.completed += 1
+            context.count_exchange(edge.peer.id)
+
+    def _show_to_ledger(self, edge: Edge, piece: int, origin: int, vector: Vector) -> None:
+        """Record a change of z, so that an audit can compare the two ends."""
+        context = self.context
+        model = edge.model
+        ends = sorted([(context.me, context.epoch), (edge.peer.id, edge.peer.epoch)])
+        root = hash((*ends, model.generation, piece)) % 2**52
+        content = m.Content(root, origin, model.pieces[piece].number, 0, piece, 1)
+        if isinstance(vector, DenseVector):
+            context.instrument.on_dense_update(content, 0, model.z.chunks[piece], vector, UNIT)
+        elif vector.positions.size:
+            positions = vector.positions + model.z.spans[piece].start
+            context.instrument.on_update(content, 0, positions, vector.integers * UNIT)
+
+    # repair
+
+    def repair(self, peer: int) -> None:
+        """Build the z of the edge to `peer` again, because its two copies differ."""
+        edge = self.edges[peer]
+        self._begin_generation(edge, min(edge.model.generation + 1, 2**52))
+        self._announce_generation(edge)
+
+    def _begin_generation(self, edge: Edge, generation: int) -> None:
+        edge.model.begin_generation(generation)
+        edge.stream = self._new_stream()
+        edge.round = 0
+        edge.delay_s = None
+        edge.late.clear()
+
+    def _announce_generation(self, edge: Edge) -> None:
+        peer = edge.peer
+        generation = edge.model.generation
+        self.context.send(peer.id, m.Reset, to_epoch=peer.epoch, seq=0, generation=generation)
+
+    def abandon_all(self, peer: Peer, reason: str) -> None:
+        """Keep the open exchanges with a dead `peer`: they are completed if it is heard again."""
+        edge = self.edges[peer.id]
+        edge.late.update(edge.stream.in_flight)
+
+    def forget(self, peer: int) -> None:
+        """Begin a new generation with a `peer` that has restarted."""
+        self.context.stats.abandoned += bool(self.edges[peer].stream.in_flight)
+        self._begin_generation(self.edges[peer], 1)
+
+    def close(self) -> None:
+        """Do nothing: the ledger has no entries for open exchanges."""
+
+    # checkpoints
+
+    def state(self) -> dict[str, Any]:
+        """Return the state of all edges. Messages in the network count as lost."""
+        return {"edges": {number: edge.model.state() for number, edge in self.edges.items()}}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Continue from a checkpoint, and send the halves of open exchanges again."""
+        for number, stored in state["edges"].items():
+            edge = self.edges[number]
+            edge.model.restore(stored)
+            pieces = edge.model.pieces
+            self._join_round(edge, max(each.number + bool(each.sent) for each in pieces))
+            for piece, each in enumerate(pieces):
+                if each.sent is not None:
+                    edge.stream.on_sent(piece)

@@ -1,0 +1,126 @@
+"""Send the chunks of a mean over all workers in a few bits, as differences to an edge's z.
+
+z differs from edge to edge, but all workers need the same result. So a chunk is rounded once, to a
+grid that is finer than the distance between the models, and each edge carries it without further
+loss: as the number of grid steps from its own z, compressed with deflate.
+
+The payload has a checksum of the values, the exponent of the step for each group, and these
+numbers, one plane of bytes after the other.
+"""
+
+from __future__ import annotations
+
+import zlib
+from dataclasses import dataclass
+
+import numpy as np
+
+from decent.worker.codecs import RAW_DEFLATE, DType, EncodedChunk
+from decent.worker.continuous.common import LARGEST, UNIT
+from decent.worker.gossip.exchanges import EdgeGossip
+from decent.worker.means.encoding import Encoding
+from decent.worker.slots import Array
+from decent.worker.wire import messages as m
+from decent.worker.wire.messages import GROUP
+
+OF_DISTANCE, OF_VALUES = 1 / 2, 1 / 128
+"""the largest step, relative to the root mean squares of the distance to z and of the values"""
+CHECK_BYTES = 8
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class EdgeEncoding(Encoding):
+    """The compression of a mean whose trees follow the edges of `gossip`, while that pauses."""
+
+    gossip: EdgeGossip
+
+    def _z(self, peer: int, span: slice) -> Array | None:
+        """Return the z of the edge to `peer` in the chunk `span`, if there is one."""
+        edge = self.gossip.edges.get(peer)
+        if edge is None or not edge.model.z.pieces:
+            return None
+        z = edge.model.z
+        piece = span.start // z.spans[0].stop
+        start = z.spans[piece].start
+        values: Array = z.pieces[piece][span.start - start : span.stop - start] * UNIT
+        return values
+
+    def encode(self, values: Array, span: slice, agreed: int) -> EncodedChunk | None:
+        """Round `values` to their grid. In place of a payload, the result has the exponents."""
+        sees = self.gossip.context.local_peers.sees
+        peers = self.gossip.peers.values()
+        remote = (peer.id for peer in peers if peer.state != "dead" and not sees(peer.id))
+        z = self._z(next(remote, -1), span)
+        if z is None or not np.abs(values).max() < LARGEST:
+            return None
+        exact = values.astype(np.float64)
+        largest = np.minimum(OF_DISTANCE * _group_sizes(exact - z), OF_VALUES * _group_sizes(exact))
+        exponents = np.floor(np.log2(np.maximum(largest, UNIT))).astype(np.int8)
+        steps = _steps(exponents, values.size)
+        rounded = np.rint(exact / steps) * steps + 0.0  # without −0
+        return EncodedChunk(rounded.astype(values.dtype), coded=exponents.view(np.uint8))
+
+    def payload_for(self, peer: int, values: Array, span: slice, coded: Array) -> Array:
+        z = self._z(peer, span)
+        if z is not None:
+            steps = _steps(coded.view(np.int8), values.size)
+            numbers = (values / steps).astype(np.int64) - np.rint(z / steps).astype(np.int64)
+            folded = (numbers << 1) ^ (numbers >> 63)  # 0, −1, 1, … become 0, 1, 2, …
+            width = max(1, -(-int(folded.max()).bit_length() // 8))
+            planes = folded.view(np.uint8).reshape(-1, 8).T[:width]
+            deflate = zlib.compressobj(1, wbits=RAW_DEFLATE, strategy=zlib.Z_RLE)
+            check = m.checksum(values).to_bytes(CHECK_BYTES, "little")
+            data = check + coded.tobytes() + deflate.compress(planes.tobytes()) + deflate.flush()
+            if len(data) < values.nbytes:
+                return np.frombuffer(data, np.uint8)
+        return values.copy().view(np.uint8)
+
+    def coded_in(self, payload: Array, size: int) -> Array:
+        return payload[CHECK_BYTES : CHECK_BYTES - (-size // GROUP)].copy()
+
+    def decode(
+        self, payload: Array, span: slice, size: int, dtype: DType, agreed: int, peer: int = -1
+    ) -> Array | None:
+        if payload.nbytes == size * dtype.itemsize:
+            return payload.view(dtype)
+        z = self._z(peer, span)
+        exponents = self.coded_in(payload, size).view(np.int8)
+        folded = _unpack(payload[CHECK_BYTES + exponents.size :], size)
+        if z is None or folded is None:
+            return None
+        steps = _steps(exponents, size)
+        with np.errstate(over="ignore", invalid="ignore"):
+            numbers = ((folded >> 1) ^ -(folded & 1)) + np.rint(z / steps).astype(np.int64)
+            values: Array = (numbers * steps).astype(dtype)
+        if m.checksum(values) != int.from_bytes(payload[:CHECK_BYTES].tobytes(), "little"):
+            self.gossip.repair(peer)
+            return None
+        return values
+
+
+def _group_sizes(values: Array) -> Array:
+    """Return the root mean square of each group of values."""
+    starts = np.arange(0, values.size, GROUP)
+    counts = np.diff(starts, append=values.size)
+    sizes: Array = np.sqrt(np.add.reduceat(values * values, starts) / counts)
+    return sizes
+
+
+def _steps(exponents: Array, size: int) -> Array:
+    """Return the step of the grid for each of `size` values."""
+    steps: Array = np.repeat(np.ldexp(1.0, exponents), GROUP)[:size]
+    return steps
+
+
+def _unpack(compressed: Array, size: int) -> Array | None:
+    """Return the `size` integers whose planes of bytes are `compressed`, or None if malformed."""
+    inflate = zlib.decompressobj(RAW_DEFLATE)
+    try:
+        planes = np.frombuffer(inflate.decompress(compressed.tobytes(), 8 * size + 1), np.uint8)
+    except zlib.error:
+        return None
+    if not inflate.eof or planes.size % size or not 0 < planes.size <= 8 * size:
+        return None
+    integers = np.zeros(size, np.int64)
+    integers.view(np.uint8).reshape(-1, 8).T[: planes.size // size] = planes.reshape(-1, size)
+    return integers

@@ -1,0 +1,121 @@
+"""Compute the mean of all models in mid-training, because a script is about to test or save it.
+
+A *meeting* changes no worker's parameters, so the method trains as it would without it. One worker
+calls it, for its present step. The others take part when they have reached that step, whether or
+not their scripts ask for it. Gossip pauses meanwhile. If no step follows, its result is the final
+merge. Continuous means need none of this, because they always have a common model.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from decent.worker.means.encoding import Encoding
+from decent.worker.means.reduction import TreeAllReduce
+from decent.worker.means.reductions import AllReduceRounds
+from decent.worker.peers.peer import Peer
+from decent.worker.progress import ProgressTracker
+from decent.worker.slots import Array
+from decent.worker.wire import messages as m
+
+FIRST_MEETING = 1 << 38
+"""the round of a meeting is this number plus its step"""
+MEETINGS = range(FIRST_MEETING, 2 * FIRST_MEETING)
+MOST_MEETINGS = 4
+"""that may be open or awaited at the same time"""
+
+
+@dataclass(eq=False, kw_only=True)
+class Meetings(AllReduceRounds):
+    """One worker's side of the meetings. It contributes its `parameters` with its `weight`."""
+
+    parameters: Array
+    progress: ProgressTracker
+    weight: Callable[[], float]
+    encoding: Encoding
+    _awaited: dict[int, float] = field(default_factory=dict)
+    """rounds that peers have called, and the time at which this worker joins them at the latest"""
+    _ended: set[int] = field(default_factory=set)  # rounds that are closed, or have left it out
+
+    @property
+    def is_open(self) -> bool:
+        return any(not each.closed for each in self.values())
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a peer has called a meeting for a step that this worker has yet to reach."""
+        return bool(self._awaited)
+
+    @property
+    def result(self) -> Array | None:
+        """The mean of all models, if there is one for this worker's present step."""
+        meeting = self.get(FIRST_MEETING + self.progress.step)
+        return None if meeting is None or meeting.has_zero_total_weight else meeting.result
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the meeting of the present step has ended without a result for this worker."""
+        return FIRST_MEETING + self.progress.step in self._ended and self.result is None
+
+    def call(self) -> None:
+        """Begin the meeting of the present step, unless that has happened."""
+        self._join(FIRST_MEETING + self.progress.step)
+
+    def _join(self, round: int) -> None:
+        self._awaited.pop(round, None)
+        if round not in self and round not in self._ended:
+            self.begin(round, self.parameters, self.weight(), encoding=self.encoding)
+            if round in self:
+                self[round].send_heartbeats()  # which tells the next workers in the tree
+
+    def _is_absent(self, peer: Peer) -> bool:
+        return peer.state in ("dead", "expected")
+
+    def poll(self, exchanging: bool = False) -> None:
+        """Join the meetings that are due, and send their messages unless exchanges are open."""
+        present = FIRST_MEETING + self.progress.step
+        for round, latest_s in list(self._awaited.items()):
+            if round <= present or self.progress.ended or latest_s <= self.context.now_s:
+                self._join(round)
+        if not exchanging:
+            super().poll()
+        for round, meeting in list(self.items()):
+            if meeting.closed:
+                self._ended.add(round)
+                if round < present:
+                    del self[round]
+
+    def next_s(self, exchanging: bool = False) -> float:
+        """Return the time at which `poll` has to be called next."""
+        return min([math.inf if exchanging else super().next_s(), *self._awaited.values()])
+
+    def receive(self, message: m.ReduceMessage, payload: Array | None) -> None:
+        round = message.round
+        meeting = self.get(round)
+        has_result = meeting is not None and meeting.result is not None
+        if not has_result and (isinstance(message, m.Close) or self.context.me in message.dead):
+            self._give_up(round)
+        elif meeting is not None:
+            super().receive(message, payload)
+        elif round in self._ended:
+            self.context.send(message.src, m.Close, round=round, dead=message.dead)
+        elif len(self._awaited) + len(self) < MOST_MEETINGS:
+            patience_s = self.context.limits.silent_s + 2 * self.context.clock.step_s
+            self._awaited.setdefault(round, self.context.now_s + patience_s)
+            super().receive(message, payload)
+
+    def _give_up(self, round: int) -> None:
+        self.pop(round, None)
+        self._awaited.pop(round, None)
+        self._ended.add(round)
+
+    def _exclude(self, reduction: TreeAllReduce, dead: set[int]) -> None:
+        if self.context.me in dead:
+            reduction.closed = True
+        elif not reduction.closed:
+            super()._exclude(reduction, dead)
+
+    def _check_result(self, reduction: TreeAllReduce) -> None:
+        """Do nothing: the result is read when a script needs it."""
