@@ -289,7 +289,7 @@ class StepDivision:
             return
         self._told_s = now_s
         peers = gossip.peers(None if at_once else 0.01 * self._step_s)
-        if gossip.knows_all:
+        if gossip.keeps_in_step:
             self._chooser.hear(peers, now_s)
         rate = next(iter(self.stored.rates), 0.0)
         own = replace(

@@ -67,6 +67,12 @@ class AttachedGossip(Gossip):
         return self.peer_session is not None and self._state.progress.shares_steps_with_all
 
     @property
+    def keeps_in_step(self) -> bool:
+        """True if this worker waits for slower neighbours, and catches up with faster ones."""
+        averaging = self._state.settings.method.names["averaging"]
+        return self.peer_session is not None and self.world.config.shares_progress_with(averaging)
+
+    @property
     def scales_rates(self) -> bool:
         """True if all optimizers are Adam-like, and decent may scale up their learning rates."""
         is_allowed = (

@@ -3,6 +3,8 @@
 A worker's own model is nearly the common one. At a *meeting*, each worker sends what the others
 lack, waits for theirs, and takes the common model. It gets its unsent changes back before its next
 step. So nobody has to know which step is the last one: its meeting is the merge.
+
+Only the default method keeps a common model. With the others, a meeting computes the mean of all.
 """
 
 from __future__ import annotations
@@ -64,6 +66,11 @@ class ModelSyncPoints:
     def has_common_model(self) -> bool:
         """True while the model holds the workers' common parameters, until the next step."""
         return self._rest is not None
+
+    @property
+    def has_missed_mean(self) -> bool:
+        """True if the script has only this worker's model, which may be far from the others."""
+        return False
 
     @property
     def exchanging_s(self) -> float:
@@ -163,6 +170,42 @@ class ModelSyncPoints:
         if self._is_flushed:
             self._wait_for_peer_updates(self._overtime_s)
         self._session.end_without_model(drops_rest=self._is_flushed)
+
+
+class MeansOnDemand(ModelSyncPoints):
+    """The meetings of methods without a common model. Each costs a mean over all workers."""
+
+    @property
+    def has_missed_mean(self) -> bool:
+        return not (self.has_common_model and self._session.met_step == self._step)
+
+    def sync_with_peers(self, saves: bool, is_likely: bool) -> None:
+        if saves or is_likely:
+            super().sync_with_peers(saves, is_likely)
+
+    def _wait_for_peer_updates(self, overtime_s: float) -> float:
+        """Wait for the mean while its values flow. Return the time until all reached this step."""
+        session = self._session
+        session.meet()
+        start_s = reached_s = flowed_s = time.perf_counter()
+        exchanged = session.exchanged_bytes
+        while abs(session.met_step) != self._step:
+            now_s = time.perf_counter()
+            if self._meanwhile():
+                reached_s = now_s
+            if session.exchanged_bytes != exchanged:
+                exchanged = session.exchanged_bytes
+                flowed_s = now_s
+            if now_s > max(reached_s, flowed_s) + session.silence_s + ANSWER_S:
+                break
+            time.sleep(POLL_S)
+        return reached_s - start_s
+
+    def end(self) -> None:
+        """Hand in the last steps for the merge, and ignore later writes to the model."""
+        if not self.has_common_model:
+            self.flush()
+        self._session.end_without_model(drops_rest=False)
 
 
 def pin_schedule_free_weights(

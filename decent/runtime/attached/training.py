@@ -24,7 +24,11 @@ from decent.runtime.attached.division import LATE_LOADER, StepDivision
 from decent.runtime.attached.gossip import AttachedGossip
 from decent.runtime.attached.loaders import LoaderTracker
 from decent.runtime.attached.losses import graph
-from decent.runtime.attached.meetings import ModelSyncPoints, pin_schedule_free_weights
+from decent.runtime.attached.meetings import (
+    MeansOnDemand,
+    ModelSyncPoints,
+    pin_schedule_free_weights,
+)
 from decent.runtime.attached.model import ScriptModel
 from decent.runtime.attached.step_size import GradientNorm, StepSize
 from decent.runtime.training_process.first_batch import batch_digest
@@ -42,8 +46,8 @@ DISTURBED = 0.1
 DIGEST_EVERY = 16
 """steps between two looks at the data of a script without a loader"""
 SAVED_BEFORE = (
-    "the script has saved each worker's own model, because only the default averaging "
-    "synchronises the models before a save. The merged model is in the run folder"
+    "the script has saved a worker's own model, because the mean of all was not available at that "
+    "moment. The merged model is in the run folder"
 )
 ENDED_IN_REPLAY = (
     "the script has ended while it repeated the steps before its checkpoint, perhaps by early "
@@ -86,10 +90,9 @@ class ScriptTraining:
         self._step_size = StepSize(self.optimizers) if self.gossip.scales_rates else None
         self._meetings = None
         session = self.gossip.peer_session
-        if session is not None and session.can_sync_mid_training:
-            self._meetings = ModelSyncPoints(
-                session, self.model, self.optimizers, self._poll_lagging_peers
-            )
+        if session is not None:
+            kind = ModelSyncPoints if session.keeps_common_model else MeansOnDemand
+            self._meetings = kind(session, self.model, self.optimizers, self._poll_lagging_peers)
         self._computed_s = time.thread_time()  # before the training
         self._shown_s = 0.0
         self._began_s = time.perf_counter()
@@ -124,7 +127,7 @@ class ScriptTraining:
         if first_step is None:
             self._positions.step = self._resumes_at
         chooser.planned = planned or 0
-        if self.gossip.knows_all:
+        if self.gossip.keeps_in_step:
             chooser.hear(self.gossip.peers(wait_s=None), time.perf_counter())
         # The script of a peer may have loaded a later checkpoint.
         claims = [each.part.claims for each in self._positions.peers.values() if not is_late]
@@ -461,9 +464,9 @@ class ScriptTraining:
         own = [each.data for each in learnable]
         if self._meetings is not None:
             self.division.exchange(at_once=True)
+            if self._is_saved and self._meetings.has_missed_mean:
+                self.gossip.warn(SAVED_BEFORE)
             self._meetings.end()
-        elif self._is_saved and self.gossip.peer_session is not None:
-            self.gossip.warn(SAVED_BEFORE)
         for parameter, (dtype, device) in zip(learnable, kinds, strict=True):
             parameter.data = parameter.data.to(device, dtype, copy=True)
         self._merge()

@@ -13,7 +13,8 @@ Messages are dictionaries. The training process sends {do: …}:
     progress  training: what this worker knows of its progress; at_once: tell the peers now
     peers     send their progress
     finish    ask all workers to end their training now
-    common    send the common model of continuous means
+    meet      take the mean of all models after the present step (see `worker.means.meetings`)
+    common    send the common model: that of continuous means, or that mean
     flush     within_s: send the peers what they lack of the steps so far
     drop      give up what they still lack
     leave     within_s: exchange once more with each neighbour, because the worker leaves
@@ -240,6 +241,9 @@ class Communicator:
                 self.worker.run_progress.finish = True
             elif message["do"] == "common":
                 self.worker.deferred.run("common", self._send_common_model, self.now())
+            elif message["do"] == "meet":
+                self._note_new_steps()
+                self.worker.meet(self.now())
             elif message["do"] == "flush":
                 self._note_new_steps()
                 self._continuous_averaging.sender.flush(message["within_s"], message["overtime_s"])
@@ -284,7 +288,7 @@ class Communicator:
         return self.worker.means
 
     def _send_common_model(self) -> None:
-        for start, values in self._continuous_averaging.common_pieces():
+        for start, values in self.worker.common_pieces():
             self._send_to_training(common=values.data, start=start)
 
     def _checkpoint(self) -> None:
@@ -314,8 +318,7 @@ class Communicator:
             self._has_to_show = False
             self._showing = True
             self._send_to_training(fixed=True)
-        if isinstance(self.worker.means, ContinuousMeans):
-            self.shared.met_step = self.worker.means.synchronised_step
+        self.shared.met_step = self.worker.synchronised_step
         if self._leaving and self.worker.departure.done:
             self._leaving = False
             self._send_to_training(left=self.worker.departure.reached)

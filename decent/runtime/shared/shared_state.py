@@ -77,7 +77,7 @@ class SharedState:
     copy_delay = SharedInteger(8)
     """local steps that the values of a model on a GPU take to reach row 0; written by training"""
     met_step = SharedInteger(9)
-    """see `ContinuousMeans.synchronised_step`; written by the communicator"""
+    """see `Worker.synchronised_step`; written by the communicator"""
 
     def __init__(
         self,

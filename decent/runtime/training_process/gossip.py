@@ -100,6 +100,9 @@ class Gossip:
         optimizers = unwrap_optimizers(optimizer)
         chosen_merge = choose_merge(world.config, merge)
         method = choose_method(world.config, averaging, topology, schedule, dynamics)
+        if topology is None and averaging is not None and self.topology.n > 1:
+            topology = method.config.make_topology(steps)  # a method has its own graph and rate
+            self.topology = topology
         settings = WorkerSettings(
             topology=self.topology,
             method=method,

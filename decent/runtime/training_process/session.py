@@ -496,14 +496,24 @@ class PeerSession(Session):
                 load_vector(self._model, own)
 
     @property
-    def can_sync_mid_training(self) -> bool:
-        """Whether workers can agree on one model in mid-training (see `attached.meetings`)."""
-        return self._is_continuous and not self._spec.record
+    def keeps_common_model(self) -> bool:
+        """Whether the workers have a common model at all times. If not, `meet` computes one."""
+        return self._is_continuous
+
+    @property
+    def silence_s(self) -> float:
+        """The longest time for which the communicator waits for a silent peer."""
+        return self._spec.settings.limits.dead_s + self._spec.settings.limits.silent_s
+
+    def meet(self) -> None:
+        """Start to compute the mean of all models after the present step (see `Worker.meet`)."""
+        self._communicator.send(do="meet")
 
     def flush(self, within_s: float, overtime_s: float = 0.0) -> None:
         """Start sending the peers all changes that are still unsent (see `Sender.flush`)."""
         self._model_sync.sync()
-        self._communicator.send(do="flush", within_s=within_s, overtime_s=overtime_s)
+        if self._is_continuous:
+            self._communicator.send(do="flush", within_s=within_s, overtime_s=overtime_s)
 
     @property
     def has_much_unsent(self) -> bool:
@@ -518,12 +528,12 @@ class PeerSession(Session):
 
     @property
     def met_step(self) -> int:
-        """The current step if all workers' flushed updates have been applied here, else 0."""
+        """The current step if the common model has all steps (see `Worker.synchronised_step`)."""
         return self._shared.met_step
 
     def take_common_model(self) -> Vector:
         """Load the common parameters. Return the local difference, for `restore_own_changes`."""
-        common = self._common_model()
+        common = self._read_common_model()
         rest = to_vector(self._model)
         rest -= common
         with self._model_sync.changing_model():
@@ -543,22 +553,26 @@ class PeerSession(Session):
         With `drops_rest`, also discard the changes that were not sent yet.
         """
         self._model_sync.start_one_way_sync()
-        if drops_rest:
+        if drops_rest and self._is_continuous:
             self._communicator.send(do="drop")
+
+    def _read_common_model(self) -> Vector:
+        """Return the common model of continuous means, or the result of `meet`."""
+        self._communicator.send(do="common")
+        common: Vector = np.empty_like(self._shared.state[0])
+        filled = 0
+        while filled < len(common):
+            message = self._communicator.wait_for("common")
+            if message["start"] == filled:  # others are left from a call that was interrupted
+                values = np.frombuffer(message["common"], common.dtype)
+                common[filled : filled + len(values)] = values
+                filled += len(values)
+        return common
 
     def _common_model(self) -> Vector:
         """Return the workers' common parameters: the continuous average, or DiLoCo's anchor."""
         if self._is_continuous:
-            self._communicator.send(do="common")
-            common: Vector = np.empty_like(self._shared.state[0])
-            filled = 0
-            while filled < len(common):
-                message = self._communicator.wait_for("common")
-                if message["start"] == filled:  # others are left from a call that was interrupted
-                    values = np.frombuffer(message["common"], common.dtype)
-                    common[filled : filled + len(values)] = values
-                    filled += len(values)
-            return common
+            return self._read_common_model()
         slots = system_on(self._spec.dynamics, self._spec.topology).slots
         if ANCHOR not in slots:
             raise ConfigError(
