@@ -118,10 +118,11 @@ def test_greetings_of_login_shells_are_not_in_the_output(
 
 
 @pytest.mark.real
-def test_one_command_for_all_hosts(launch: Start, tmp_path: Path) -> None:
+@pytest.mark.parametrize("averaging", ["all", "gossip"])
+def test_one_command_for_all_hosts(launch: Start, tmp_path: Path, averaging: str) -> None:
     assert host_address("one") == "127.0.0.1"
     probe = Probe(tmp_path / "here", 3)
-    run = launch("one:1,two:2", *probe.command)
+    run = launch("one:1,two:2", "--averaging", averaging, *probe.command)
     try:
         probe.learn_from_each_other(run)
     finally:
@@ -130,7 +131,7 @@ def test_one_command_for_all_hosts(launch: Start, tmp_path: Path) -> None:
     assert run.returncode == 0, told
     assert said.count("  done  ") == 2, "the summary has a row for each host"
     assert "two:1 │ training: 2 workers" in told
-    check_one_model("all", tmp_path.glob("here/runs/[!.]*/"), 3)
+    check_one_model(averaging, tmp_path.glob("here/runs/[!.]*/"), 3)
 
 
 @pytest.mark.real

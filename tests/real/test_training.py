@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import numpy as np
 import pytest
 import torch
@@ -88,6 +90,39 @@ def test_exchanges_in_pairs_lose_no_step(project: Project) -> None:
     [measured] = {tuple(each["kept"]) for each in entries if each["event"] == "opened"}
     assert 0 < len(measured) < 4  # chunks, of which the model has four
     assert all(each["exchanges"]["means"] == 0 for each in run.summary["workers"])
+
+
+GOSSIP = """
+import os, signal
+from learner import Learner, first_time, say
+
+own = Learner(width=500, averaging="gossip")
+with own.gossip:
+    say(rates=[*own.gossip.topology.neighbours(own.me).values()], resumed=own.gossip.resumed)
+    if not own.gossip.resumed:
+        own.learn(0)
+        if own.me == 0:
+            os.kill({launcher}, signal.SIGINT)
+        own.train_until(lambda: False)
+    own.learn(1)
+    own.end_together()
+"""
+
+
+def test_gossip_that_a_script_chooses_is_resumed_and_loses_no_step(project: Project) -> None:
+    """The launch names no method, so the graph and its rate have to follow the script."""
+    with pytest.raises(KeyboardInterrupt):
+        project.launch(GOSSIP.format(launcher=os.getpid()), 6, "work.shared=false")
+    run = project.resume()
+    run.check_merged(range(6))
+    run.check_exact_mean(range(6))
+    check_nothing_is_lost(run, 6)
+    summary = run.summary
+    assert (summary["averaging"], summary["codec"]) == ("gossip", "sign")
+    assert summary["topology"]["name"] == "circulant"
+    for me in range(6):
+        assert run.said(me, "resumed") == [False, True]
+        assert run.said(me, "rates") == 2 * [pytest.approx([1.0] * 4)]
 
 
 WHOLE_MEANS = """
