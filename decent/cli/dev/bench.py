@@ -103,8 +103,8 @@ measurement(
 )
 measurement(
     "round",
-    "Measure what one round of continuous means with one peer costs a processor, for each code, "
-    "next to adding two vectors.",
+    "Measure what one round with one peer costs a processor, next to adding two vectors: for each "
+    "code of continuous means, and for gossip in one bit.",
     params(25_000_000),
     rounds(9),
 )
@@ -127,9 +127,11 @@ measurement(
 measurement(
     "memory",
     "Compare the memory of a script under decent and alone. An unchanged script trains an MLP with "
-    "`python` and with two workers of `decent launch`.",
+    "`python` and with the workers of `decent launch`.",
     params(25_000_000),
     option("steps", 10, "Steps, each way."),
+    workers(2),
+    option("averaging", "all", "all: continuous means.", "all", "gossip"),
 )
 measurement(
     "simulate",

@@ -1,4 +1,4 @@
-"""Measure the memory of an unchanged script, alone and as one of two workers.
+"""Measure the memory of an unchanged script, alone and as one of several workers.
 
 All processes of a command count, also the launcher. A page that several processes share is divided
 among them (PSS).
@@ -24,13 +24,13 @@ BATCH_SIZE = 8
 POLL_S = 0.5
 
 
-def bench_memory(params: int, steps: int) -> dict[str, dict[str, float]]:
+def bench_memory(
+    params: int, steps: int, workers: int = 2, averaging: str = "all"
+) -> dict[str, dict[str, float]]:
     """Return the megabytes for each worker: the median during the steps, and the peak."""
     script = [SCRIPT.name, str(params), str(BATCH_SIZE), str(steps)]
-    return {
-        "alone": _measure(script, 1),
-        "decent": _measure(["-m", "decent", "launch", "-n", "2", *script], 2),
-    }
+    launch = ["-m", "decent", "launch", "-n", str(workers), "--averaging", averaging]
+    return {"alone": _measure(script, 1), "decent": _measure([*launch, *script], workers)}
 
 
 def _measure(arguments: list[str], workers: int) -> dict[str, float]:

@@ -1,8 +1,8 @@
-"""Measure the processor time of one round of continuous means, next to adding two vectors in place.
+"""Measure the processor time of a round of means or of gossip, next to adding two vectors in place.
 
 A round is all that follows an optimizer's step in an unchanged script with one peer. The *copies*
-go to and from a torch model. The *exchange* has both updates, the check for outliers, the ledger,
-and the messages with their checksums. Sockets and encryption are left out.
+go to and from a torch model. The *exchange* has both updates, the ledger, the messages with their
+checksums and, for means, the check for outliers. Sockets and encryption are left out.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ CASES = {
     "one_bit_two_threads": (ONE_BIT, 2),
     "two_bits": (TWO_BITS, 1),
     "sparse": (1.1, 1),
+    "gossip": (ONE_BIT, 1),
 }
 """the bits that the link carries per parameter and step, and the threads"""
 
@@ -39,7 +40,9 @@ def bench_round(params: int, rounds: int) -> dict[str, Any]:
     figures = {}
     for name, (bits, threads) in CASES.items():
         with closing(LoopThreads(threads)) as run:
-            figures[name] = _time_rounds(TrialPair(params, bits, run), params, rounds)
+            pair = TrialPair(params, bits, run, gossips=name == "gossip")
+            figures[name] = _time_rounds(pair, params, rounds)
+        del pair  # before the next one takes as much memory
     return figures
 
 

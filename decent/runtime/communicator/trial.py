@@ -1,4 +1,4 @@
-"""Two made-up workers in this process and in virtual time, on which continuous means are timed.
+"""Two made-up workers in this process and in virtual time, on which their exchanges are timed.
 
 They do all that communicators do for a round, except for sockets and encryption.
 """
@@ -11,10 +11,11 @@ from collections.abc import Callable
 from decent.dynamics import Gossip
 from decent.runtime.communicator.demand import ParameterCopyRequests
 from decent.runtime.shared.shared_state import PRIVATE, SharedState
-from decent.schedule import Continuous
+from decent.schedule import Continuous, Poisson
 from decent.topology import family
 from decent.topology.capacity import CHUNK
 from decent.worker import Driver, Limits, RunSettings, Worker
+from decent.worker.codecs import Sign
 from decent.worker.context import LocalPeers
 from decent.worker.costs import Costs, RunLoop
 from decent.worker.ledger.ledger import Ledger
@@ -24,6 +25,8 @@ from decent.worker.wire import frames
 STEP_S = 0.4
 ONE_BIT, TWO_BITS = 2.5, 8.0
 """bits per parameter and step of a link on which workers choose these dense codes"""
+CONTACTS = 20.0
+"""of gossip in a step: so many that each step has its exchange"""
 WARM_UP = 2
 """rounds before the workers know the time of a step, and have touched all their memory"""
 
@@ -36,10 +39,18 @@ class KnownLink(LocalPeers):
 
 
 class TrialPair:
-    """Two workers with so many `values`, whose link carries so many `bits` of each in a step."""
+    """Two workers with so many `values`, whose link carries so many `bits` of each in a step.
+
+    They take continuous means, unless the pair `gossips` in one bit.
+    """
 
     def __init__(
-        self, values: int, bits: float, run: RunLoop, least_pieces: int = Limits.least_pieces
+        self,
+        values: int,
+        bits: float,
+        run: RunLoop,
+        least_pieces: int = Limits.least_pieces,
+        gossips: bool = False,
     ) -> None:
         bandwidth = bits * values / 8 / STEP_S
         negligible = Costs(*[1e-12] * 4)
@@ -48,6 +59,10 @@ class TrialPair:
         )
         settings = RunSettings(limits=limits, lr_power=1.0)
         topology = family("complete", 2)
+        if gossips:
+            settings = RunSettings(limits=limits, codec=Sign())
+            topology = topology.with_models_per_worker(CONTACTS)
+        schedule = Poisson() if gossips else Continuous()
         self.audited = audited_chunks("auto", 0, values, CHUNK) or ()
         self.states: list[SharedState] = []
         self.workers: list[Worker] = []
@@ -57,7 +72,7 @@ class TrialPair:
             shared = SharedState(1, values, "float32", PRIVATE, len(self.audited), (), CHUNK)
             ledger = Ledger(lambda entry: None, 0, self.audited, shared.step_sums)
             driver = Driver(ledger=ledger, local_peers=KnownLink(), run_loop=run)
-            worker = Worker(me, topology, Gossip(), Continuous(), shared.state, settings, driver)
+            worker = Worker(me, topology, Gossip(), schedule, shared.state, settings, driver)
             self.states.append(shared)
             self.workers.append(worker)
             self._requests.append(ParameterCopyRequests(worker, shared))
