@@ -84,6 +84,8 @@ class Limits:
     repay the time that the compiled loops take to load"""
     least_pieces: int = 4
     """Such a model has about so many pieces or more, so that each arrives soon after it is read."""
+    gossip_piece: int = 1 << 17
+    """the fewest values in a piece of gossip in one bit, because each takes its own messages"""
     holds_own_part: bool = True
     """whether a worker keeps what it has sent until its peers' updates arrive (see `held`)"""
     overtime: float = 1.0

@@ -294,7 +294,13 @@ class Liar:
         if self.random.random() < 0.7:
             return UNSET
         workers = (self.dead()[:10] for _ in range(4))
-        return m.Verdict(*workers, plain=self.random.random() < 0.5)
+        return m.Verdict(*workers, plain=self.random.random() < 0.5, slow=self.slow() or ())
+
+    def slow(self) -> Any:
+        """Return any edges, also of workers that do not exist, or none."""
+        ends = [*range(self.victim.topology.n), *HUGE]
+        count = self.random.choice([0, 0, 1, 3, m.MAX_REPORTS])
+        return tuple(tuple(self.random.choices(ends, k=2)) for _ in range(count)) or UNSET
 
     def mix(self) -> tuple[float, ...]:
         right = tuple(map(float, self.victim.slots.system.mix))

@@ -28,7 +28,7 @@ from .common import examples
 VALUES = 1500
 STEP = 0.01
 """the size of a value's change in one local step"""
-LIMITS = Limits(chunk=512, start_s=20.0, dense_from=0)
+LIMITS = Limits(chunk=512, start_s=20.0, dense_from=0, gossip_piece=1)
 CODES = {"dense": ("f4", 0), "sparse": ("f4", VALUES + 1), "float64": ("f8", 0)}
 
 
@@ -288,6 +288,30 @@ def test_the_merge_takes_a_few_bits_and_loses_little() -> None:
     bits = 8 * (c.network.bytes_carried - before) / (2 * 7 * LARGE["values"])
     assert bits < 6
     assert np.std(c.merges[0].result - models(c).mean(0)) < 0.2 * STEP * spread(c)
+
+
+@pytest.mark.parametrize("site", [1, 4], ids=["one slow worker", "two sites"])
+@pytest.mark.parametrize("killed", [[], [testing.kill(5, at_s=49)]], ids=["", "and a death"])
+def test_each_chunk_of_the_merge_crosses_a_slow_link_once(site: int, killed: list[Any]) -> None:
+    graph = family("circulant", 8)
+    crossed = set()
+
+    class Sites(Network):
+        def arrivals(self, packet: m.Packet, now_s: float) -> list[float]:
+            message = packet.message
+            if isinstance(message, m.Partial) and (message.src < site) != (message.dst < site):
+                crossed.add((message.dead, message.chunk, message.src, message.dst))
+            return super().arrivals(packet, now_s)
+
+    def bottlenecks(src: int, dst: int) -> list[tuple[Any, float]]:
+        return [(src < site, 15_000.0)] if (src < site) != (dst < site) else []
+
+    network = Sites(graph, Link(0.02), bottlenecks=bottlenecks)
+    c = gossip(graph, 40, network=network, faults=killed).run(400)
+    assert c.finished()
+    chunks = sorted(chunk for dead, chunk, *_ in crossed if dead == c.merges[0].dead)
+    assert chunks == [0, 1, 2]
+    assert all(np.array_equal(c.merges[me].result, c.merges[0].result) for me in c.alive)
 
 
 def test_the_merge_is_right_although_an_edge_is_damaged() -> None:

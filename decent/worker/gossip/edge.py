@@ -33,7 +33,7 @@ from decent.worker.wire import messages as m
 from decent.worker.wire.frames import largest_frame
 
 PIECES = 32
-"""A model has about so many pieces or more, so that each is mixed soon after it is read."""
+"""A large model has about so many pieces or more, so that each is mixed soon after it is read."""
 RESOLUTION = 2 * UNIT
 """of q, so that half of it is a whole number of z's units"""
 SETTLED = 0.95
@@ -64,6 +64,8 @@ class Piece:
     """its half of the exchange before, which the peer may not have received"""
     distance: float | None = None
     """‖x − z‖ before the latest exchange while z approaches the models, and None afterwards"""
+    distances: float = 0.0
+    """the sum of that norm over the later exchanges"""
 
 
 class EdgeModel:
@@ -77,7 +79,8 @@ class EdgeModel:
         self._slots = slots
         is_large = slots.values >= context.limits.dense_from
         self._has_dense_code = is_large and slots.array.dtype == np.float32
-        self.z = CommonModel(slots, context.run_loop if self._has_dense_code else None, PIECES)
+        pieces = max(1, min(PIECES, slots.values // context.limits.gossip_piece))
+        self.z = CommonModel(slots, context.run_loop if self._has_dense_code else None, pieces)
         self.generation = 0
         self.pieces = [Piece() for _ in self.z.spans]
 
@@ -91,6 +94,11 @@ class EdgeModel:
     def is_settled(self) -> bool:
         """Whether z has reached this end's model in all pieces."""
         return all(piece.distance is None for piece in self.pieces)
+
+    def usual_distance(self, piece: int) -> float:
+        """Return the root mean square of x − z in a piece, as a mean over its exchanges."""
+        state = self.pieces[piece]
+        return state.distances / max(1, state.number) / math.sqrt(self.z.size(piece))
 
     def checksum(self, piece: int) -> int:
         """Return a checksum of z: of all values before the first exchange, later of a sample."""
@@ -112,6 +120,8 @@ class EdgeModel:
         if state.distance is not None:
             state.distance = changes.norm if changes.norm < SETTLED * state.distance else None
         mixes = state.distance is None
+        if mixes:
+            state.distances += changes.norm
         layers, payload, vector = self._compress(changes, bits=1 if mixes else 2)
         return Half(m.Terms(layers, weight, mixes, self.checksum(piece)), payload, vector)
 
@@ -194,7 +204,7 @@ class EdgeModel:
     def state(self) -> dict[str, Any]:
         """Return the state for a checkpoint. Arrays are not copied."""
         pieces = [
-            [each.number, _stored(each.sent), _stored(each.previous), each.distance]
+            [each.number, _stored(each.sent), _stored(each.previous), each.distance, each.distances]
             for each in self.pieces
         ]
         return {"generation": self.generation, "z": self.z.pieces, "pieces": pieces}
@@ -203,12 +213,12 @@ class EdgeModel:
         """Continue from a checkpoint."""
         self.generation = state["generation"]
         self.z.set_pieces(list(state["z"]))
-        for piece, (number, *stored, distance) in enumerate(state["pieces"]):
+        for piece, (number, *stored, distance, distances) in enumerate(state["pieces"]):
             sent, previous = (
                 each and self.decode(piece, msgspec.convert(each[0], m.Terms), each[1])
                 for each in stored
             )
-            self.pieces[piece] = Piece(number, sent, previous, distance)
+            self.pieces[piece] = Piece(number, sent, previous, distance, distances)
 
 
 def _stored(half: Half | None) -> list[Any] | None:

@@ -21,7 +21,7 @@ from decent.errors import ProtocolError
 from decent.worker.context import Context
 from decent.worker.continuous.common import UNIT
 from decent.worker.continuous.dense import DenseVector
-from decent.worker.flow import ChunkStream, RoundTrip, SendWindow
+from decent.worker.flow import ChunkStream, SendWindow
 from decent.worker.gossip.edge import EdgeModel, Half, Vector
 from decent.worker.pairs.mixing import ChunkMixer
 from decent.worker.peers.peer import Peer
@@ -73,7 +73,7 @@ class EdgeGossip:
         self.peers = peers
         self.slots = mixing.slots
         self.edges = {
-            number: Edge(peer, EdgeModel(context, self.slots), self._new_stream())
+            number: Edge(peer, EdgeModel(context, self.slots), self._new_stream(peer))
             for number, peer in peers.items()
         }
         self._weight = weight
@@ -82,8 +82,8 @@ class EdgeGossip:
         self._free_s = -math.inf  # when this worker's processor has time again
         self._waits = False  # for the guard of the state
 
-    def _new_stream(self) -> ChunkStream:
-        return ChunkStream(self.context, RoundTrip(), SendWindow(size=1.0, least=1))
+    def _new_stream(self, peer: Peer) -> ChunkStream:
+        return ChunkStream(self.context, peer.round_trip, SendWindow(size=1.0, least=1))
 
     def begin(self) -> None:
         """Make the parameters the z of each edge without one. They share one copy at first."""
@@ -299,7 +299,7 @@ class EdgeGossip:
         if message.delay_s is None:
             edge.stream.in_flight.pop(message.chunk, None)
         else:
-            took_s = min(edge.delay_s + message.delay_s, self.context.limits.dead_s)
+            took_s = min(edge.delay_s + message.delay_s, m.LONGEST_S)
             edge.stream.on_reply(message.chunk, now_s - max(0.0, took_s))
 
     def _complete(self, edge: Edge, piece: int, theirs: Half) -> None:
@@ -344,7 +344,7 @@ class EdgeGossip:
 
     def _begin_generation(self, edge: Edge, generation: int) -> None:
         edge.model.begin_generation(generation)
-        edge.stream = self._new_stream()
+        edge.stream = self._new_stream(edge.peer)
         edge.round = 0
         edge.delay_s = None
         edge.late.clear()

@@ -23,9 +23,12 @@ from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 from decent.worker.wire.messages import GROUP
 
-OF_DISTANCE, OF_VALUES = 1 / 2, 1 / 128
-"""the largest step, relative to the root mean squares of the distance to z and of the values"""
+OF_DISTANCE, OF_VALUES = 1 / 2, 1 / 32
+"""the largest step, relative to the root mean squares of the distance to z and of the values. If
+the distance was usually larger during training, as before a decay of the rate, that counts"""
 CHECK_BYTES = 8
+SLOW = 1 / 3
+"""an edge is slow if it has had less than this share of the rounds of a worker's fastest one"""
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -45,16 +48,28 @@ class EdgeEncoding(Encoding):
         values: Array = z.pieces[piece][span.start - start : span.stop - start] * UNIT
         return values
 
+    def slow_edges(self) -> list[m.Pair]:
+        edges = self.gossip.edges
+        most = max((edge.round for edge in edges.values()), default=0)
+        me = self.gossip.context.me
+        slow = [peer for peer, edge in edges.items() if edge.round < SLOW * most]
+        return [(min(me, peer), max(me, peer)) for peer in slow]
+
     def encode(self, values: Array, span: slice, agreed: int) -> EncodedChunk | None:
         """Round `values` to their grid. In place of a payload, the result has the exponents."""
         sees = self.gossip.context.local_peers.sees
-        peers = self.gossip.peers.values()
-        remote = (peer.id for peer in peers if peer.state != "dead" and not sees(peer.id))
-        z = self._z(next(remote, -1), span)
+        usual = {
+            peer: edge.model.usual_distance(span.start // edge.model.z.spans[0].stop)
+            for peer, edge in self.gossip.edges.items()
+            if edge.peer.state != "dead" and not sees(peer)
+        }
+        peer = max(usual, key=usual.__getitem__, default=-1)
+        z = self._z(peer, span)
         if z is None or not np.abs(values).max() < LARGEST:
             return None
         exact = values.astype(np.float64)
-        largest = np.minimum(OF_DISTANCE * _group_sizes(exact - z), OF_VALUES * _group_sizes(exact))
+        distance = np.maximum(usual[peer], _group_sizes(exact - z))
+        largest = np.minimum(OF_DISTANCE * distance, OF_VALUES * _group_sizes(exact))
         exponents = np.floor(np.log2(np.maximum(largest, UNIT))).astype(np.int8)
         steps = _steps(exponents, values.size)
         rounded = np.rint(exact / steps) * steps + 0.0  # without −0

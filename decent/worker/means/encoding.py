@@ -39,6 +39,10 @@ class Encoding:
         """The checksum of the earlier mean that deltas refer to, or 0 without one."""
         return 0 if self.reference is None else m.checksum(self.reference)
 
+    def slow_edges(self) -> list[m.Pair]:
+        """Return the edges of this worker that the chunks should avoid."""
+        return []
+
     def encode(self, values: Array, span: slice, agreed: int) -> EncodedChunk | None:
         """Compress the slice `span` of an all-reduce. Return None if it must be sent raw.
 

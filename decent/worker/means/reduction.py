@@ -3,7 +3,7 @@
 Messages follow spanning trees of the workers that are alive. These depend only on the topology and
 the set of dead workers, so the workers do not have to agree on them. Chunks use trees with
 different roots in turn, so that no worker sends much more than the others. Messages without a chunk
-use the tree of the lowest worker.
+use the tree of the lowest worker. If workers report slow edges, the chunks' trees avoid them.
 
     up     Ready     my subtree has finished training, and has no open exchange; its reports
     down   Begin     all workers have: from now on, contributions do not change; the verdict on the
@@ -33,6 +33,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from decent.topology import Topology
 from decent.worker.context import Context, Limits
@@ -49,12 +50,15 @@ Tree = dict[int, int | None]
 """the parent of each worker that is alive; that of the root is None"""
 
 
-def spanning_tree(topology: Topology, dead: Container[int], root: int | None = None) -> Tree:
+def spanning_tree(
+    topology: Topology, dead: Container[int], root: int | None = None, slow: Container[m.Pair] = ()
+) -> Tree:
     """Return a tree of all workers that are alive.
 
     The search is breadth-first, and starts at the root, by default the lowest worker. If the graph
     has several parts without the dead workers, the lowest worker of each further part becomes a
     child of the root, although they have no edge: the merge includes *all* workers that are alive.
+    A `slow` edge is used only if no other edge leads to a further worker.
     """
     alive = [worker for worker in range(topology.n) if worker not in dead]
     if root is None:
@@ -65,28 +69,41 @@ def spanning_tree(topology: Topology, dead: Container[int], root: int | None = N
             continue
         parents[start] = root if parents else None
         queue = deque([start])
+        detours = deque[tuple[int, int]]()
         while queue:
             worker = queue.popleft()
             for peer in sorted(topology.neighbours(worker)):
-                if peer not in dead and peer not in parents:
+                if peer in dead or peer in parents:
+                    continue
+                if (min(worker, peer), max(worker, peer)) in slow:
+                    detours.append((worker, peer))
+                else:
+                    parents[peer] = worker
+                    queue.append(peer)
+            while detours and not queue:
+                worker, peer = detours.popleft()
+                if peer not in parents:
                     parents[peer] = worker
                     queue.append(peer)
     return parents
 
 
 def spanning_trees(
-    topology: Topology, dead: Container[int] = (), most: int = Limits.trees
+    topology: Topology,
+    dead: Container[int] = (),
+    most: int = Limits.trees,
+    slow: Container[m.Pair] = (),
 ) -> list[Tree]:
     """Return up to `most` spanning trees, over which an all-reduce spreads its chunks.
 
     Other messages use the first. If the dead workers cut the graph, there is only one tree, so that
     few workers without an edge have to connect.
     """
-    first = spanning_tree(topology, dead)
+    first = spanning_tree(topology, dead, slow=slow)
     for worker, parent in first.items():
         if parent is not None and parent not in topology.neighbours(worker):
             return [first]
-    return [first, *(spanning_tree(topology, dead, root) for root in sorted(first)[1:most])]
+    return [first, *(spanning_tree(topology, dead, root, slow) for root in sorted(first)[1:most])]
 
 
 class TreePosition(NamedTuple):
@@ -143,12 +160,20 @@ class TreeAllReduce:
         trees = spanning_trees(self.topology, dead, self.limits.trees)
         self._places = [TreePosition.of(self.me, tree) for tree in trees]
         self.parent, self.children = self._places[0]
+        self._slow: tuple[m.Pair, ...] = ()  # the edges that `_places` avoid
         self._begun = False
         self._agreed = 0  # once begun: the checksum of the reference that all workers have, or 0
         self._ready: dict[int, m.Ready] = {}  # by child
         self._done: set[int] = set()  # children
         self._from_earlier_tree = self.result is not None
         self._expect_result(self._result_dead if self._from_earlier_tree else dead)
+
+    def _avoid_edges(self, slow: tuple[m.Pair, ...]) -> None:
+        """Choose the trees of the chunks again, before the first chunk is sent."""
+        if slow != self._slow and not self._begun:
+            self._slow = slow
+            trees = spanning_trees(self.topology, self.dead, self.limits.trees, {*slow})
+            self._places = [TreePosition.of(self.me, tree) for tree in trees]
 
     def _expect_result(self, dead: tuple[int, ...], source: int | None = None) -> None:
         """Reset the buffers to receive the mean of all workers except `dead`. If `source` is given,
@@ -299,13 +324,17 @@ class TreeAllReduce:
         reports = [report for each in self._ready.values() for report in each.reports or ()]
         if self.report is not None and self.offered:
             reports.append(self.report)
+        below = [edge for each in self._ready.values() for edge in each.slow or ()]
+        slow = tuple(sorted({*below, *self.encoding.slow_edges()})[: m.MAX_REPORTS])
         if self.parent is not None:
             sent = screening.largest_change_reports(reports) or UNSET
-            self._send(self.parent, m.Ready, reference=reference, reports=sent)
-        elif self.round == 0:
-            self._freeze_contribution(reference, screening.find_excluded_from_merge(reports))
+            self._send(self.parent, m.Ready, reference=reference, reports=sent, slow=slow or UNSET)
+            return
+        if self.round == 0:
+            verdict = screening.find_excluded_from_merge(reports)
         else:
-            self._freeze_contribution(reference, screening.find_excluded_from_mean(reports))
+            verdict = screening.find_excluded_from_mean(reports)
+        self._freeze_contribution(reference, replace(verdict, slow=slow))
 
     def _send_chunk(self, peer: int, chunk: int) -> None:
         """Send `peer` a chunk's final average, or its partial average on the way up the tree."""
@@ -333,6 +362,8 @@ class TreeAllReduce:
 
     def receive(self, message: m.ReduceMessage, payload: Array | None) -> None:
         """Handle a message of this all-reduce from a peer that agrees on which workers are dead."""
+        if isinstance(message, m.Partial) and message.verdict:  # it may come before `Begin`
+            self._avoid_edges(message.verdict.slow)
         if isinstance(message, m.Close):
             if self.result is not None:  # otherwise it cannot be true that all workers have it
                 self._close()
@@ -432,6 +463,7 @@ class TreeAllReduce:
         if not self.started:
             self.started = True
             self.freeze()
+        self._avoid_edges(verdict.slow)
         self._begun = True
         self.verdict = verdict
         self._agreed = reference if reference == self.encoding.checksum else 0

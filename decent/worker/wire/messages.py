@@ -44,6 +44,8 @@ OwnWeight = Annotated[float, msgspec.Meta(ge=0, le=1e200)]  # so that the sum of
 Seconds = Annotated[float, msgspec.Meta(ge=-1e12, le=1e12)]
 Duration = Annotated[float, msgspec.Meta(ge=0, le=LONGEST_S)]
 Counts = Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_REPORTS)]
+Pair = tuple[Count, Count]
+Pairs = Annotated[tuple[Pair, ...], msgspec.Meta(max_length=MAX_REPORTS)]
 
 
 class Lease(NamedTuple):
@@ -391,7 +393,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 class Verdict(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """The workers that an averaging round excludes or flags as outliers (`means.screening`).
 
-    No outer step follows a `plain` mean.
+    No outer step follows a `plain` mean. The trees of the chunks avoid the `slow` edges.
     """
 
     held: tuple[Count, ...] = ()
@@ -399,6 +401,7 @@ class Verdict(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fi
     suspect: tuple[Count, ...] = ()
     outdated: tuple[Count, ...] = ()
     plain: bool = False
+    slow: Pairs = ()
 
     def leaves_out(self, worker: int) -> bool:
         """Return whether `worker` has the weight 0."""
@@ -426,10 +429,11 @@ class WithVerdict(WithReference, frozen=True, kw_only=True):
 class Ready(WithReference, frozen=True):
     """Tells the parent in an all-reduce tree that the sender's whole subtree is ready.
 
-    `reports` are the subtree's outlier reports, if there are any.
+    `reports` are the subtree's outlier reports, and `slow` its slow edges, if there are any.
     """
 
     reports: Reports | msgspec.UnsetType = msgspec.UNSET
+    slow: Pairs | msgspec.UnsetType = msgspec.UNSET
 
 
 class Begin(WithVerdict, frozen=True):
