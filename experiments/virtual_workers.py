@@ -6,8 +6,10 @@ negligible.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import replace
+import math
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -19,13 +21,16 @@ from decent.simulation.cluster import Cluster, Pace
 from decent.simulation.network import Network
 from decent.topology import Link
 from decent.transport import configured
-from decent.worker import Worker
+from decent.worker import Packet, Worker
+from decent.worker.gossip.edge import PIECES
 from decent.worker.handover import ModelCopyLag
 from decent.worker.slots import Array
-from decent.worker.wire.messages import Part, Training
+from decent.worker.wire.messages import GROUP, Mix, Part, Training
 
 JITTER = 0.03
 """of the duration of a step"""
+
+Bottlenecks = Callable[[int, int], Iterable[tuple[str, float]]]
 
 
 class Learner(Protocol):
@@ -44,6 +49,25 @@ class Outcome(NamedTuple):
     model: Array | None
     seconds: float
     bytes_sent: int
+    connections: int
+    """the most peers that one worker has sent to"""
+
+
+@dataclass
+class ScaledLinks(Network):
+    """Links that do not count the padding of a short piece of gossip, which a large model lacks."""
+
+    piece: int = 0
+    """the values in such a piece"""
+    pairs: set[tuple[int, int]] = field(default_factory=set)
+
+    def arrivals(self, packet: Packet, now_s: float) -> list[float]:
+        message = packet.message
+        self.pairs.add((message.src, message.dst))
+        if isinstance(message, Mix) and message.terms.layers in (1, 2):
+            nbytes = (message.terms.layers * GROUP + 32) * self.piece // GROUP // 8
+            packet = packet._replace(payload=packet.payload[:nbytes])
+        return super().arrivals(packet, now_s)
 
 
 class OneStepLater(ModelCopyLag):
@@ -64,12 +88,14 @@ def train(
     speeds: Sequence[float] = (),
     round_trip_s: float = 0.08,
     is_divided: bool = False,
+    bottlenecks: Bottlenecks = lambda src, dst: (),
     **limits: Any,
 ) -> Outcome:
     """Train with the settings `words`, on uplinks of so many `bits` per parameter and step.
 
     As in a real run, what arrives during a step reaches the model only after that step. `limits`
     replace fields of the workers' `Limits`. A batch that `is_divided` has equal parts.
+    `bottlenecks` returns the name and the bits of each further queue between two workers.
     """
     config = configs.load(None, [f"workers={len(learners)}", f"steps={steps}", *words])
     workers = _workers(config, learners, bits, seed, limits)
@@ -87,9 +113,16 @@ def train(
         parameters += learner.vector
         learner.vector[:] = parameters
 
-    uplink_bps = bits * learners[0].vector.size
-    link = Link(round_trip_s / 2)
-    network = Network(config.make_topology(), link, seed, uplink_bps=uplink_bps, header_bytes=0)
+    values = learners[0].vector.size
+    network = ScaledLinks(
+        config.make_topology(),
+        Link(round_trip_s / 2),
+        seed,
+        uplink_bps=bits * values,
+        bottlenecks=lambda *pair: [(name, each * values) for name, each in bottlenecks(*pair)],
+        header_bytes=0,
+        piece=workers[0].slots.chunk,
+    )
     cluster = Cluster(
         workers,
         network,
@@ -100,7 +133,8 @@ def train(
     )
     cluster.run(until=_all_have_the_model)
     model = cluster.merges[0].result if len(cluster.alive) == len(learners) else None
-    return Outcome(model, cluster.now_s, network.bytes_carried)
+    connections = max(Counter(src for src, _ in network.pairs).values(), default=0)
+    return Outcome(model, cluster.now_s, network.bytes_carried, connections)
 
 
 def _workers(
@@ -118,7 +152,12 @@ def _workers(
         seed=seed,
         lr_power=joint_lr_scaling_power(config.make_schedule(), [learners[0].optimizer]),
     )
-    if config.schedule.name != "continuous":
+    if config.exchange.codec == "sign":
+        # As a large model, it has the dense code and many pieces.
+        chunk = GROUP * math.ceil(values / GROUP / PIECES)
+        limits = replace(settings.limits, chunk=chunk, dense_from=0, gossip_piece=GROUP)
+        settings = replace(settings, limits=replace(limits, beat_s=4.0, silent_s=20.0, dead_s=60.0))
+    elif config.schedule.name != "continuous":
         # Chunks are scaled down with the model, so that one takes a second at most.
         chunk = min(settings.limits.chunk, max(256, round(bits * values / 32)))
         limits = replace(settings.limits, chunk=chunk, beat_s=2.0, silent_s=20.0, dead_s=60.0)
@@ -141,4 +180,5 @@ def _workers(
 
 def _all_have_the_model(cluster: Cluster) -> bool:
     merges = cluster.merges
-    return all(me in merges and merges[me].result is not None for me in cluster.alive)
+    living = (me for me in cluster.workers if me not in cluster.down)
+    return all(me in merges and merges[me].result is not None for me in living)
