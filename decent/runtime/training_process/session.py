@@ -35,6 +35,7 @@ from decent.runtime.data.leases import Neighbour
 from decent.runtime.shared.communicator_process import CommunicatorProcess, CommunicatorSpec
 from decent.runtime.shared.endpoints import Endpoints
 from decent.runtime.shared.locks import TrainingLock, TurnCounter
+from decent.runtime.shared.pacing import Pacer
 from decent.runtime.training_process import async_model_sync, common_start
 from decent.runtime.training_process.async_model_sync import AsyncModelSync
 from decent.runtime.training_process.method import ExchangeMethod
@@ -45,7 +46,7 @@ from decent.runtime.training_process.model_sync import (
 )
 from decent.runtime.training_process.optimizer_hooks import OptimizerHooks
 from decent.runtime.world import World
-from decent.schedule import Continuous
+from decent.schedule import Continuous, Never
 from decent.system.resources import cores
 from decent.topology import Topology
 from decent.transport import configured
@@ -334,6 +335,9 @@ class PeerSession(Session):
         shared.begin(steps)
         self._communicator = CommunicatorProcess(spec, shared, meanwhile, world.lock)
         self.pid = self._communicator.pid
+        # The workers of an unchanged script keep together by themselves (see `worker.parts`).
+        is_paced = not (world.is_attached or isinstance(spec.schedule, Never))
+        self._pacer = Pacer.of(spec, shared, self.pid) if is_paced else None
         self._hooks.register()
 
     def _make_model_sync(
@@ -426,8 +430,11 @@ class PeerSession(Session):
     def step(self, thorough: bool) -> None:
         self._model_sync.step(thorough)
         self._hooks.count_step()
-        if self._shared.count_step(self._now_s()):
+        wakes = self._shared.count_step(self._now_s())
+        if wakes:
             self._communicator.wake()
+        if self._pacer is not None:
+            self._pacer.after_step(wakes)
         if thorough:
             self._communicator.check()
 

@@ -1,0 +1,127 @@
+"""Keep very short steps from outrunning the communicator, and the other workers of this machine.
+
+A step of a millisecond is shorter than the turns that processes get on a core, and than an
+exchange. Left alone, a worker would run hundreds of steps ahead, and the one that ends last would
+pull the model to its own data. So the result would depend on the load of the machine.
+
+A short step therefore waits while it is more than `LEAD` steps ahead of
+
+- the step at which its communicator has work to do, or
+- a neighbour on this machine that is as fast, but has had less of the processor.
+
+After a step that gives the communicator work, the next `LEAD` take as long as an exchange on this
+machine. No wait makes a step longer than `ORDINARY_S`, and none depends on a link.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from decent.runtime.shared.communicator_process import CommunicatorSpec
+from decent.runtime.shared.endpoints import Endpoints
+from decent.runtime.shared.shared_state import PAGE, Pace, SharedState
+from decent.system.memory import map_memory
+from decent.system.resources import is_running
+from decent.worker.continuous.budget import WORKER_S
+
+LEAD = 8
+"""steps by which training may be ahead"""
+ORDINARY_S = 0.02
+"""a step of this length never waits, and a shorter one waits until it has this length at most"""
+PAUSE_S = 0.5
+"""a neighbour is not awaited if it has made no step for so long, or lacks steps that take longer"""
+SLOWER = 1.5
+"""nor if its shortest step takes so many times as long as this worker's"""
+TIMED_STEPS = 32
+"""the latest steps. The shortest of them shows the speed of a worker that has a core"""
+POLL_S = 0.0005
+FIND_S = 5.0
+"""between two searches for the neighbours' memory, which changes if they restart"""
+
+
+class Pacer:
+    """Makes the short steps of one worker wait.
+
+    `communicator` is the id of its communicator's process. `find_neighbours` returns the paces of
+    its neighbours on this machine, where an exchange takes `exchange_s`.
+    """
+
+    def __init__(
+        self,
+        shared: SharedState,
+        communicator: int,
+        find_neighbours: Callable[[], Sequence[Pace]],
+        exchange_s: float,
+    ) -> None:
+        self._shared = shared
+        self._communicator = communicator
+        self._find_neighbours = find_neighbours
+        self._exchange_s = exchange_s
+        self._neighbours: Sequence[Pace] = ()
+        self._find_at_s = -math.inf
+        self._durations_s: deque[float] = deque(maxlen=TIMED_STEPS)
+        self._first_s = math.inf  # when the first step ended
+        self._began_s = time.perf_counter()  # when the running step began
+        self._exchange_step = -math.inf  # the latest that gave the communicator work
+        shared.pace.publish(shared.steps, -math.inf, 0.0)
+
+    @classmethod
+    def of(cls, spec: CommunicatorSpec, shared: SharedState, communicator: int) -> Pacer:
+        """Return the pacer of the worker that `spec` describes."""
+        endpoints = Endpoints(Path(spec.folder), phase=spec.phase)
+        neighbours = spec.topology.neighbours(spec.me)
+        here = [each for each in neighbours if not spec.here or each in spec.here]
+        exchange_s = WORKER_S * (1 + len(here))
+        return cls(shared, communicator, lambda: _map_paces(endpoints, here), exchange_s)
+
+    def after_step(self, has_woken: bool) -> None:
+        """Wait if the step that was just counted is ahead. It `has_woken` the communicator."""
+        now_s = time.perf_counter()
+        steps = self._shared.steps
+        self._first_s = min(self._first_s, now_s)
+        self._durations_s.append(now_s - self._began_s)
+        self._shared.pace.publish(steps, now_s, min(self._durations_s))
+        if now_s >= self._find_at_s:
+            self._find_at_s = now_s + FIND_S
+            self._neighbours = self._find_neighbours()
+
+        latest_s = self._began_s + ORDINARY_S
+        earliest_s = now_s
+        if steps <= self._exchange_step + LEAD:
+            earliest_s = self._began_s + self._exchange_s / LEAD
+        while now_s < latest_s and (now_s < earliest_s or self._is_ahead(steps, now_s)):
+            time.sleep(min(latest_s - now_s, max(POLL_S, earliest_s - now_s)))
+            now_s = time.perf_counter()
+        self._began_s = now_s
+        if has_woken:
+            self._exchange_step = steps
+
+    def _is_ahead(self, steps: int, now_s: float) -> bool:
+        if steps - self._shared.wake_step > LEAD and is_running(self._communicator):
+            return True
+        return any(self._awaits(each, steps - each.steps, now_s) for each in self._neighbours)
+
+    def _awaits(self, neighbour: Pace, lead: int, now_s: float) -> bool:
+        """Return whether a neighbour lags, and needs nothing but the processor to catch up."""
+        if lead <= LEAD:
+            return False
+        step_s = self._shared.pace.shortest_s
+        is_as_fast = neighbour.shortest_s <= SLOWER * step_s
+        pause_s = now_s - max(neighbour.stepped_s, self._first_s)
+        return is_as_fast and max(pause_s, lead * step_s) <= PAUSE_S and is_running(neighbour.pid)
+
+
+def _map_paces(endpoints: Endpoints, workers: Sequence[int]) -> list[Pace]:
+    """Return the paces of those `workers` whose memory this process can read."""
+    paces = []
+    for worker in workers:
+        arena = endpoints.find(worker).arena
+        if arena is not None and arena.values is not None:
+            with suppress(OSError, ValueError):  # it has ended, or is on another machine
+                paces.append(Pace(map_memory(arena.machine, arena.pid, arena.values.fd, PAGE)))
+    return paces
