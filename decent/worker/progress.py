@@ -87,12 +87,9 @@ class ProgressTracker:
 
     @property
     def batch_share(self) -> float:
-        """This worker's part of each batch of an unchanged script, and else 1.
-
-        It is never quite 0, so that a mean of workers without a part is defined.
-        """
+        """This worker's part of each batch of an unchanged script, and else 1."""
         part = self.training.part
-        return 1.0 if part is None else max(1e-9, part.share)
+        return 1.0 if part is None else part.share
 
     def report(self) -> m.Progress:
         """Return this worker's step count and speed, for its heartbeats."""

@@ -52,6 +52,8 @@ from decent.worker.wire import messages as m
 
 USES_STATE = m.ChunkRequest, m.Reply, m.Decline, m.Mix, m.Show, m.Shown
 """messages that cannot be handled while the optimizer uses the state"""
+LEAST_WEIGHT = 1e-9
+"""of a worker without a part of the batch, so that a mean of only such workers is defined"""
 
 
 class Worker:
@@ -272,9 +274,10 @@ class Worker:
 
     def _weight_factor(self) -> float:
         """Return how much this worker's model counts for its speed, or its part of the batch."""
+        factor = self.run_progress.batch_share if self._has_means else 1.0
         if isinstance(self.exchanges, EdgeGossip):
-            return relative_weight(self.run_progress, self.context.limits.weighs_by_speed)
-        return self.run_progress.batch_share if self._has_means else 1.0
+            factor = relative_weight(self.run_progress, self.context.limits.weighs_by_speed)
+        return max(LEAST_WEIGHT, factor)
 
     def _weight(self) -> float:
         """Return the weight of this worker's model in an exchange of gossip, or in a meeting."""

@@ -12,7 +12,8 @@ from decent.dynamics import Diloco, Gossip
 from decent.schedule import Everyone, Never, Poisson
 from decent.testing import Cluster, Network, StepClock, cluster
 from decent.topology import Link, family
-from decent.worker import codecs
+from decent.worker import Worker, codecs
+from decent.worker.wire.messages import Part, Training
 
 from .test_gossip import LIMITS, STEP, VALUES, learn, models
 
@@ -93,10 +94,34 @@ def test_a_lost_worker_is_left_out(method: str, after_s: float) -> None:
     assert all(np.array_equal(each, met[0]) for each in met)
 
 
+@pytest.mark.parametrize("method", ["gossip", "local-sgd", "diloco"])
+def test_a_worker_without_a_part_of_the_batch_does_not_count(method: str) -> None:
+    def final_model(idle_step: float) -> Any:
+        def step(worker: Worker) -> None:
+            worker.slots.array[0] += np.linspace(1, 2, VALUES) * (STEP if worker.me else idle_step)
+
+        c = run(method, 12)
+        c.learner = step
+        for me, worker in c.workers.items():
+            worker.run_progress.training = Training(12, part=Part(1 / 6 if me else 0.0))
+        assert np.abs(models(c.run(100))).max() < 2
+        return c.merges[0].result
+
+    np.testing.assert_allclose(final_model(0.0), final_model(STEP), atol=0.5 * STEP)
+
+
 def test_a_slow_worker_is_not_awaited_for_long() -> None:
     c = run("never", 10, merge=False, faults=[testing.slow(5, 3)]).run(10.01)
     meet(c, 0)
     assert c.run(21).workers[0].meetings.result is not None
+
+
+def test_a_worker_far_behind_takes_part_in_every_meeting() -> None:
+    c = run("never", 200, merge=False, faults=[testing.slow(5, 1.5)])
+    for step in range(40, 200, 20):
+        meet(c.run(step + 0.01), 0)
+        assert not c.run(step + 19).workers[0].meetings.is_open
+        assert len(c.workers[5].meetings) <= 2
 
 
 def test_a_worker_that_was_left_out_learns_so() -> None:

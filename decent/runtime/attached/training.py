@@ -46,8 +46,8 @@ DISTURBED = 0.1
 DIGEST_EVERY = 16
 """steps between two looks at the data of a script without a loader"""
 SAVED_BEFORE = (
-    "the script has saved a worker's own model, because the mean of all was not available at that "
-    "moment. The merged model is in the run folder"
+    "the script has saved a worker's own model, because the workers did not meet at that step. "
+    "The merged model is in the run folder"
 )
 ENDED_IN_REPLAY = (
     "the script has ended while it repeated the steps before its checkpoint, perhaps by early "
@@ -90,7 +90,7 @@ class ScriptTraining:
         self._step_size = StepSize(self.optimizers) if self.gossip.scales_rates else None
         self._meetings = None
         session = self.gossip.peer_session
-        if session is not None:
+        if session is not None and (session.keeps_common_model or self.gossip.keeps_in_step):
             kind = ModelSyncPoints if session.keeps_common_model else MeansOnDemand
             self._meetings = kind(session, self.model, self.optimizers, self._poll_lagging_peers)
         self._computed_s = time.thread_time()  # before the training
@@ -462,10 +462,11 @@ class ScriptTraining:
             self.gossip.warn(ENDED_IN_REPLAY)
         learnable = self.model.learnable
         own = [each.data for each in learnable]
+        has_own_model = self._meetings is None or self._meetings.has_missed_mean
+        if self._is_saved and has_own_model and self.gossip.peer_session is not None:
+            self.gossip.warn(SAVED_BEFORE)
         if self._meetings is not None:
             self.division.exchange(at_once=True)
-            if self._is_saved and self._meetings.has_missed_mean:
-                self.gossip.warn(SAVED_BEFORE)
             self._meetings.end()
         for parameter, (dtype, device) in zip(learnable, kinds, strict=True):
             parameter.data = parameter.data.to(device, dtype, copy=True)

@@ -81,11 +81,11 @@ class Meetings(AllReduceRounds):
                 self._join(round)
         if not exchanging:
             super().poll()
-        for round, meeting in list(self.items()):
-            if meeting.closed:
-                self._ended.add(round)
-                if round < present:
-                    del self[round]
+        closed = [round for round, meeting in self.items() if meeting.closed]
+        self._ended.update(closed)
+        for round in closed:
+            if round not in (present, max(present, *closed)):
+                del self[round]
 
     def next_s(self, exchanging: bool = False) -> float:
         """Return the time at which `poll` has to be called next."""
@@ -107,9 +107,9 @@ class Meetings(AllReduceRounds):
             super().receive(message, payload)
 
     def _give_up(self, round: int) -> None:
-        self.pop(round, None)
         self._awaited.pop(round, None)
-        self._ended.add(round)
+        if self.pop(round, None) is not None:
+            self._ended.add(round)
 
     def _exclude(self, reduction: TreeAllReduce, dead: set[int]) -> None:
         if self.context.me in dead:
