@@ -9,16 +9,21 @@ contribution is 1. If it exchanged with no worker and was merged with none, it i
 from __future__ import annotations
 
 from collections.abc import Mapping
+from statistics import median
 from typing import Any
 
-from decent.config.averaging import works_on_edges
-from decent.files.records import Status, WorkerResult
-from decent.observe.formatting import format_workers
+from decent.config.averaging import METHODS, works_on_edges
+from decent.files.records import MethodNames, Status, WorkerResult
+from decent.observe.formatting import format_count, format_workers
 
 LOW = 0.5
 """A lower contribution is worth a warning."""
 SLOW = 0.04
 """A worker with a lower share of the highest speed is told that it adds little."""
+LEAST_SIGN_RATE = 0.1
+"""Gossip in one bit is worth a warning with fewer exchanges per worker and step."""
+LEAST_EXCHANGES = 4
+"""So is another named method with fewer exchanges or means for each worker in the whole run."""
 REMEDIES = {
     "peer expected": "check that its neighbours can be reached",
     "peer silent": "check the connection to its neighbours",
@@ -97,13 +102,40 @@ def warn_of_low_contribution(results: list[WorkerResult]) -> list[str]:
     return [f"{what}: {_explain_low_contribution(result)}"]
 
 
+def warn_of_rare_exchanges(results: list[WorkerResult], method: MethodNames) -> list[str]:
+    """Return a warning if the workers of a named method have averaged, but far too rarely."""
+    merged = [each for each in results if len(each.get("merged_among") or ()) > 1]
+    if not merged or method["averaging"] not in METHODS:
+        return []
+    steps = median(each.get("own_steps") or 0 for each in merged)
+    count = median(map(_exchanges_of, merged))
+    if method["codec"] == "sign":
+        is_enough = count >= LEAST_SIGN_RATE * steps
+        remedy = "Use longer steps (a larger batch), faster links, or a schedule with more contacts"
+    else:
+        is_enough = count >= LEAST_EXCHANGES
+        remedy = f"To train together, {_remedy_for_method(merged[0] | {'method': method})}"
+    if is_enough or not count:
+        return []
+    times = format_count(round(count), "time")
+    return [
+        f"a worker averaged its model only {times} in {steps:.0f} steps, so the merged model may "
+        f"be worse than that of one machine. {remedy}"
+    ]
+
+
+def _exchanges_of(result: WorkerResult) -> float:
+    """Return in how many whole exchanges or means a worker has taken part."""
+    stats = result.get("stats") or {}
+    exchanges = (stats.get("values_mixed") or 0) / (result.get("parameters") or 1)
+    return float(exchanges + (stats.get("means") or 0))
+
+
 def _explain_low_contribution(result: WorkerResult) -> str:
     """Return why a worker contributed little, and what to do."""
     stats = result.get("stats") or {}
     shared = int((stats or result).get("shared_steps") or 0)
-    skipped = dict(stats.get("skipped") or {})
-    if "method" in result and result["method"]["codec"] == "sign":  # its edges are often busy
-        skipped = {reason: times for reason, times in skipped.items() if reason in REMEDIES}
+    skipped = stats.get("skipped") or {}
     reason = max(skipped, key=lambda each: skipped[each], default="")
     if shared:
         why = f"it was not merged, and its last exchange was after step {shared}"

@@ -100,6 +100,7 @@ def summarise(
     notices = [*outcome.get("notices", []), *find_warnings(outcome, has_no_peers)]
     if method["codec"] != "sign":  # whose rates are only upper bounds
         notices += _exchange_rate_warning(outcome, graph)
+    notices += contribution.warn_of_rare_exchanges(_reported_results(outcome), method)
     summary: Summary = {
         "decent": VERSION,
         "environment": describe_environment(),

@@ -9,10 +9,9 @@ import pytest
 from decent import config as configs
 from decent.observe import describe_method, planned_method, summarise
 from decent.observe.console import make_console
-from decent.observe.contribution import warn_of_low_contribution
 from decent.observe.result_tables import headline, render_results
 from decent.simulation import simulate
-from observe.outcomes import outcome, result
+from observe.outcomes import outcome
 
 NAMES = {
     "averaging=gossip": "gossip in one bit",
@@ -55,9 +54,20 @@ def test_steps_that_slow_workers_skip_are_not_taken_for_missing_exchanges() -> N
     assert summary_of(words, ended)["notices"] == []
 
 
-def test_busy_edges_are_not_blamed_in_gossip_in_one_bit() -> None:
-    method = planned_method(configs.load(None, ["averaging=gossip"]))
-    stats = {"shared_steps": 1, "skipped": {"edge busy": 900, "peer silent": 30}}
-    unmerged: Any = result(0) | {"method": method, "stats": stats, "merged_among": [0]}
-    (warning,) = warn_of_low_contribution([unmerged])
-    assert "skipped 30 times: peer silent" in warning
+@pytest.mark.parametrize(
+    ("words", "remedy"),
+    [
+        ("averaging=gossip", ""),
+        ("averaging=gossip simulation.bandwidth_mbps=0.003 simulation.step_s=0.01", "faster links"),
+        ("averaging=local-sgd", ""),
+        ("averaging=local-sgd schedule.every=40", "a lower schedule.every"),
+        ("averaging=diloco schedule.every=40", "a lower schedule.every"),
+        ("averaging=once", ""),
+        ("averaging=once topology.models=2", "a higher topology.rate"),
+    ],
+)
+def test_a_run_says_if_its_workers_have_averaged_too_rarely(words: str, remedy: str) -> None:
+    words += " workers=3 steps=100"
+    ended = simulate(configs.load("digits", [*words.split(), "task.hidden=4"]))
+    said = [each for each in summary_of(words, ended)["notices"] if "averaged its model" in each]
+    assert [remedy in each for each in said] == ([True] if remedy else [])
