@@ -22,7 +22,7 @@ CHAPTERS = {"experiments/README": "*/README"}
 MOVED = {
     "benchmarks": "developer-tools",
     "chaos": "developer-tools",
-    "choosing": "means-or-pairs",
+    "choosing": "methods",
     "coming-from": "scripts",
     "commands": "index",
     "dadao": "simulation",
@@ -30,6 +30,7 @@ MOVED = {
     "docstrings": "api",
     "glossary": "concepts",
     "language-models": "tasks",
+    "means-or-pairs": "methods",
     "objectives": "tasks",
     "rounds": "dynamics",
     "serving": "experts",

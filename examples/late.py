@@ -1,6 +1,6 @@
 """A gossip schedule to copy and change. docs/schedules.md lists what `view` offers.
 
-decent launch digits -n 4 --set schedule=examples/late.py:late
+decent launch -n 4 --averaging gossip --set schedule=examples/late.py:late
 
 Exponential gaps, with peers drawn by their rates, make each edge a Poisson process.
 """
