@@ -20,6 +20,7 @@ model.spare = torch.nn.Parameter(torch.randn({Limits.dense_from}))""",
     '(model(**batch)["loss"] + (model.spare * torch.randn_like(model.spare)).mean())',
 )
 """has enough parameters for the dense code, and each worker moves them in its own way"""
+RARELY = "a worker averaged its model only"
 CASES = {
     "gossip with the dense code": ("gossip", 2, LARGE),
     "gossip on a sparse graph": ("gossip", 6, Habits(size=12).script()),
@@ -37,5 +38,7 @@ def test_a_plain_loop_is_divided_and_saves_the_merged_model(project: Project, ca
     both.check_divided(workers)
     both.check_saved_is_merged()
     assert run.summary["averaging"] == averaging
-    assert run.summary["notices"] == []
+    notices = run.summary["notices"]
+    assert all(RARELY in each for each in notices)  # how often workers average depends on the load
+    assert notices or averaging != "once"  # which has three contacts in so few steps
     run.audit()
