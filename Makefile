@@ -31,7 +31,7 @@ help:
 	@echo "make test-all   all parts of the tests, with their times and what they skipped"
 	@echo "make test-lowest    some tests and the main commands, with the lowest versions that are allowed"
 	@echo "make fuzz       malformed frames by the million; make fuzz FRAMES=50000000 for as many"
-	@echo "make chaos      500 faults in a real run with means, then 200 in pairs: 12 minutes"
+	@echo "make chaos      500 faults in a real run with means, then 140 each in gossip and pairs: 12 minutes"
 	@echo "make bench-gpu  what gossip costs training on a GPU, for three sizes"
 	@echo "make check      ruff and mypy"
 	@echo "make surface    list what a release offers, for the tests; make surface RELEASE=COMMIT"
@@ -61,7 +61,9 @@ test-lowest:
 
 chaos: $(BASE)
 	$(BIN)/decent dev chaos --rate 1.25 --duration 420 --loss-within 5
-	$(BIN)/decent dev chaos --averaging pairs --rate 2 --duration 100
+	$(BIN)/decent dev chaos --averaging gossip --rate 2 --duration 60 \
+		--set task.hidden=2048 --set runtime.chunk_kib=64
+	$(BIN)/decent dev chaos --averaging pairs --rate 2 --duration 60
 
 bench-gpu: $(BASE)
 	@for params in 25000000 350000000 1000000000; do for rate in 0.01 0.1 1; do \

@@ -19,8 +19,8 @@ from decent.system import require_linux
     "kinds",
     metavar="KINDS",
     help="Kinds of faults to inject, separated by commas: kill, pause, partition, delay, "
-    "duplicate, corrupt, reorder, slow, restart, nan, huge, diverge.  [default: all; in pairs, all "
-    "except huge and diverge]",
+    "duplicate, corrupt, reorder, slow, restart, nan, huge, diverge.  [default: all; in gossip and "
+    "pairs, all except huge and diverge]",
 )
 @click.option("--rate", default=4.0, show_default=True, help="Faults per second.")
 @click.option("--duration", default=30.0, show_default=True, help="Seconds of training.")
@@ -66,6 +66,7 @@ def chaos(
     \b
       decent dev chaos
       decent dev chaos --rate 1.25 --duration 420 --loss-within 5
+      decent dev chaos --averaging gossip --set task.hidden=2048
       decent dev chaos --averaging pairs --seed 3 --codec topk
       decent dev chaos digits -n 6 --faults partition,pause --json
     """
