@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import signal
 import time
@@ -240,9 +239,8 @@ def test_close_ends_all_processes(pair: Pair) -> None:
 def test_a_worker_with_short_steps_waits_for_one_that_has_not_begun(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pacing, "PAUSE_S", math.inf)
+    monkeypatch.setattr(pacing, "ORDINARY_S", 60.0)  # steps are short on any machine
     first, _ = pair.join()
-    train(first, pacing.LEAD, 0.0)
     began_s = time.perf_counter()
-    train(first, 21, 0.0)
-    assert time.perf_counter() - began_s >= 20 * pacing.ORDINARY_S
+    train(first, pacing.LEAD + 1, 0.0)
+    assert time.perf_counter() - began_s >= pacing.PAUSE_S

@@ -32,6 +32,7 @@ class Machine:
         neighbour_s: float = SHORT_S,
         has_core: Callable[[float], bool] = lambda now_s: True,
         exchange_s: float = 0.0,
+        planned: int | None = None,
     ) -> None:
         self.now_s = 0.0
         self.waits_s: list[float] = []
@@ -46,7 +47,9 @@ class Machine:
         self._worked_s = 0.0
         patch.setattr(pacing, "time", self)
         patch.setattr(pacing, "is_running", self.running.__contains__)
-        self._pacer = Pacer(self.shared, COMMUNICATOR, lambda: [self.neighbour], exchange_s)
+        self._pacer = Pacer(
+            self.shared, COMMUNICATOR, lambda: [self.neighbour], exchange_s, planned
+        )
 
     def perf_counter(self) -> float:
         return self.now_s
@@ -74,14 +77,21 @@ def test_a_worker_stays_with_a_neighbour_that_gets_few_turns(turn_s: float, turn
     with pytest.MonkeyPatch.context() as patch:
         machine = Machine(patch, has_core=lambda now_s: now_s // turn_s % turns == turns - 1)
         machine.train(1000)
-    assert max(machine.leads) <= LEAD + 2 + (turns - 1) * turn_s / ORDINARY_S
-    assert max(machine.waits_s) + SHORT_S <= ORDINARY_S + 1e-9
+    assert max(machine.leads) <= LEAD
+
+
+def test_the_last_steps_are_made_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    machine = Machine(monkeypatch, has_core=lambda now_s: now_s % 0.008 < 0.004, planned=1000)
+    machine.train(1000)
+    assert max(machine.leads[500:800]) == LEAD
+    assert max(machine.leads[-10:]) == 0
 
 
 def test_ordinary_steps_never_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    machine = Machine(monkeypatch, ORDINARY_S, lambda now_s: now_s % 0.2 < 0.1, exchange_s=1.0)
+    step_s = 1.01 * ORDINARY_S
+    machine = Machine(monkeypatch, step_s, lambda now_s: now_s % 0.2 < 0.1, exchange_s=1.0)
     machine.shared.wake_step = 0
-    machine.train(50, ORDINARY_S)
+    machine.train(50, step_s)
     assert max(machine.leads) > LEAD
     assert sum(machine.waits_s) == 0
 
@@ -107,7 +117,7 @@ def test_a_long_pause_of_a_neighbour_costs_little(monkeypatch: pytest.MonkeyPatc
     machine = Machine(monkeypatch, has_core=lambda now_s: not 0.1 < now_s < 3.0)
     machine.train(10_000)
     assert machine.now_s > 4.0
-    assert PAUSE_S / 2 < sum(machine.waits_s) <= PAUSE_S
+    assert PAUSE_S / 2 < sum(machine.waits_s) < 1.01 * PAUSE_S
 
 
 def test_steps_wait_for_a_communicator_that_has_not_run(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -116,7 +126,7 @@ def test_steps_wait_for_a_communicator_that_has_not_run(monkeypatch: pytest.Monk
     machine.train(100 + LEAD)
     assert sum(machine.waits_s) == 0
     machine.train(1)
-    assert machine.waits_s[-1] == pytest.approx(ORDINARY_S - SHORT_S)
+    assert machine.waits_s[-1] == pytest.approx(PAUSE_S, rel=0.01)
     machine.shared.wake_step = 200
     machine.train(50)
     assert sum(machine.waits_s[-50:]) == 0

@@ -7,10 +7,11 @@ pull the model to its own data. So the result would depend on the load of the ma
 A short step therefore waits while it is more than `LEAD` steps ahead of
 
 - the step at which its communicator has work to do, or
-- a neighbour on this machine that is as fast, but has had less of the processor.
+- a neighbour on this machine that is as fast, but has had less of the processor. Towards the last
+  planned step this lead shrinks to 0, because nothing evens out who made the last steps.
 
 After a step that gives the communicator work, the next `LEAD` take as long as an exchange on this
-machine. No wait makes a step longer than `ORDINARY_S`, and none depends on a link.
+machine. No wait depends on a link, and none is longer than `PAUSE_S`.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from statistics import median_low
 
 from decent.runtime.shared.communicator_process import CommunicatorSpec
 from decent.runtime.shared.endpoints import Endpoints
@@ -31,8 +34,10 @@ from decent.worker.continuous.budget import WORKER_S
 
 LEAD = 8
 """steps by which training may be ahead"""
+CLOSING_STEPS = 16
+"""before the end, the lead over a neighbour shrinks by one in so many steps"""
 ORDINARY_S = 0.02
-"""a step of this length never waits, and a shorter one waits until it has this length at most"""
+"""a worker whose steps usually take so long never waits"""
 PAUSE_S = 0.5
 """a neighbour is not awaited if it has made no step for so long, or lacks steps that take longer"""
 SLOWER = 1.5
@@ -48,7 +53,8 @@ class Pacer:
     """Makes the short steps of one worker wait.
 
     `communicator` is the id of its communicator's process. `find_neighbours` returns the paces of
-    its neighbours on this machine, where an exchange takes `exchange_s`.
+    its neighbours on this machine, where an exchange takes `exchange_s`. `planned` is the number of
+    steps, if that is known.
     """
 
     def __init__(
@@ -57,16 +63,18 @@ class Pacer:
         communicator: int,
         find_neighbours: Callable[[], Sequence[Pace]],
         exchange_s: float,
+        planned: int | None,
     ) -> None:
         self._shared = shared
         self._communicator = communicator
         self._find_neighbours = find_neighbours
-        self._exchange_s = exchange_s
+        self._least_step_s = min(ORDINARY_S, exchange_s / LEAD)
+        self._planned = planned or 0
         self._neighbours: Sequence[Pace] = ()
         self._find_at_s = -math.inf
         self._durations_s: deque[float] = deque(maxlen=TIMED_STEPS)
         self._first_s = math.inf  # when the first step ended
-        self._began_s = time.perf_counter()  # when the running step began
+        self._began_s: float | None = None  # of the running step; the first one is not timed
         self._exchange_step = -math.inf  # the latest that gave the communicator work
         shared.pace.publish(shared.steps, -math.inf, 0.0)
 
@@ -77,39 +85,46 @@ class Pacer:
         neighbours = spec.topology.neighbours(spec.me)
         here = [each for each in neighbours if not spec.here or each in spec.here]
         exchange_s = WORKER_S * (1 + len(here))
-        return cls(shared, communicator, lambda: _map_paces(endpoints, here), exchange_s)
+        find = partial(_map_paces, endpoints, here)
+        return cls(shared, communicator, find, exchange_s, spec.settings.steps)
 
     def after_step(self, has_woken: bool) -> None:
         """Wait if the step that was just counted is ahead. It `has_woken` the communicator."""
         now_s = time.perf_counter()
         steps = self._shared.steps
         self._first_s = min(self._first_s, now_s)
-        self._durations_s.append(now_s - self._began_s)
-        self._shared.pace.publish(steps, now_s, min(self._durations_s))
+        if self._began_s is not None:
+            self._durations_s.append(now_s - self._began_s)
+        self._shared.pace.publish(steps, now_s, min(self._durations_s, default=0.0))
         if now_s >= self._find_at_s:
             self._find_at_s = now_s + FIND_S
             self._neighbours = self._find_neighbours()
-
-        latest_s = self._began_s + ORDINARY_S
-        earliest_s = now_s
-        if steps <= self._exchange_step + LEAD:
-            earliest_s = self._began_s + self._exchange_s / LEAD
-        while now_s < latest_s and (now_s < earliest_s or self._is_ahead(steps, now_s)):
-            time.sleep(min(latest_s - now_s, max(POLL_S, earliest_s - now_s)))
-            now_s = time.perf_counter()
-        self._began_s = now_s
+        if self._durations_s and median_low(self._durations_s) < ORDINARY_S:
+            self._wait(steps, now_s)
+        self._began_s = time.perf_counter()
         if has_woken:
             self._exchange_step = steps
+
+    def _wait(self, steps: int, now_s: float) -> None:
+        latest_s = now_s + PAUSE_S
+        lacking_s = self._least_step_s - self._durations_s[-1]
+        if steps <= self._exchange_step + LEAD and lacking_s > 0:
+            time.sleep(lacking_s)
+        while now_s < latest_s and self._is_ahead(steps, now_s):
+            time.sleep(POLL_S)
+            now_s = time.perf_counter()
 
     def _is_ahead(self, steps: int, now_s: float) -> bool:
         if steps - self._shared.wake_step > LEAD and is_running(self._communicator):
             return True
-        return any(self._awaits(each, steps - each.steps, now_s) for each in self._neighbours)
+        allowed = LEAD
+        if steps <= self._planned:
+            allowed = min(LEAD, (self._planned - steps) // CLOSING_STEPS)
+        behind = (each for each in self._neighbours if steps - each.steps > allowed)
+        return any(self._can_catch_up(each, steps - each.steps, now_s) for each in behind)
 
-    def _awaits(self, neighbour: Pace, lead: int, now_s: float) -> bool:
-        """Return whether a neighbour lags, and needs nothing but the processor to catch up."""
-        if lead <= LEAD:
-            return False
+    def _can_catch_up(self, neighbour: Pace, lead: int, now_s: float) -> bool:
+        """Return whether a neighbour needs nothing but the processor to make up for `lead`."""
         step_s = self._shared.pace.shortest_s
         is_as_fast = neighbour.shortest_s <= SLOWER * step_s
         pause_s = now_s - max(neighbour.stepped_s, self._first_s)
