@@ -30,7 +30,10 @@ import numpy as np
 
 from decent.worker.slots import Array
 
-OPPOSED = 3.0
+OPPOSITION_MEMORY = 0.9
+"""The weight of an update in u_j after one more round. The workers' rounds end at different times,
+so some sums have one update more than others. In short sums, that hides how well they cancel."""
+OPPOSED = 6.0
 """the opposition above which a round counts towards that suggestion"""
 ROUNDS_TO_ADVISE = 50
 DELAY_TO_BEGIN, DELAY_TO_END = 2.5, 4.0

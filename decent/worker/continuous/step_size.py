@@ -23,6 +23,7 @@ import math
 
 import numpy as np
 
+from decent.worker.continuous.drift import OPPOSITION_MEMORY
 from decent.worker.slots import Array
 
 SAMPLE = 32_768
@@ -64,25 +65,25 @@ class RecentUpdates:
 
     def __init__(self, workers: int, values: int) -> None:
         self._stride = sample_stride(values)
-        self._sums = np.zeros((workers, -(-values // self._stride)), np.float32)
+        self.sums = np.zeros((workers, -(-values // self._stride)), np.float32)
 
     def add(self, origin: int, positions: Array | range, values: Array) -> None:
         """Add an update of the worker `origin`. A range has only the sampled positions."""
         if isinstance(positions, range):
             first = positions.start // self._stride
-            self._sums[origin, first : first + len(values)] += values
+            self.sums[origin, first : first + len(values)] += values
             return
         places = positions // self._stride  # NumPy divides much faster than it takes remainders
         sampled = np.flatnonzero(places * self._stride == positions)
-        self._sums[origin][places[sampled]] += values[sampled]
+        self.sums[origin][places[sampled]] += values[sampled]
 
     def norms(self) -> tuple[Array, float]:
         """Return the norm of each worker's sum, and that of all together."""
-        return np.linalg.norm(self._sums, axis=1), float(np.linalg.norm(self._sums.sum(0)))
+        return np.linalg.norm(self.sums, axis=1), float(np.linalg.norm(self.sums.sum(0)))
 
     def decay(self, factor: float) -> None:
         """Decay the accumulated updates by `factor`."""
-        self._sums *= factor
+        self.sums *= factor
 
 
 class StepSize:
@@ -100,6 +101,7 @@ class StepSize:
         self.lr_factor = 1.0
         self.gain = 1.0
         self._recent = RecentUpdates(workers, values)
+        self._older: Array | float = 0.0  # what sums with `OPPOSITION_MEMORY` have beyond those
 
     def on_update(self, origin: int, positions: Array | range, values: Array) -> None:
         """Record a sparse update from worker `origin`, to measure how well workers agree."""
@@ -123,10 +125,11 @@ class StepSize:
         if not self.power:
             return
         each, total = self._recent.norms()
+        if self.power < 1:
+            self._measure_opposition()
         self._recent.decay(MEMORY)
         if 0 < total < math.inf:
             self.ratio = (float(each.sum()) / total) ** 2
-            self.opposition = float(each @ each) / total**2
         self.ratio = min(self.ratio, machines)
         scale = min(MOST_SCALE, self.ratio**EXPONENT)
 
@@ -134,3 +137,10 @@ class StepSize:
         rarity = math.log(interval / PROMPT) / math.log(RARE / PROMPT)
         self.gain = 1.0 if is_collected else scale ** (rarity * self.power)
         self.lr_factor = (scale / self.gain) ** warm
+
+    def _measure_opposition(self) -> None:
+        sums = self._recent.sums + self._older
+        self._older = OPPOSITION_MEMORY * sums - MEMORY * self._recent.sums
+        total = float(np.linalg.norm(sums.sum(0)))
+        if 0 < total < math.inf:
+            self.opposition = (float(np.linalg.norm(sums)) / total) ** 2
