@@ -31,9 +31,9 @@ import numpy as np
 from decent.worker.slots import Array
 
 OPPOSITION_MEMORY = 0.9
-"""The weight of an update in u_j after one more round. The workers' rounds end at different times,
-so some sums have one update more than others. In short sums, that hides how well they cancel."""
-OPPOSED = 6.0
+"""The weight of an update in u_j after one more round. Sums of only two or three rounds are mostly
+noise and oscillation, above all in real runs and at high learning rates."""
+OPPOSED = 5.0
 """the opposition above which a round counts towards that suggestion"""
 ROUNDS_TO_ADVISE = 50
 DELAY_TO_BEGIN, DELAY_TO_END = 2.5, 4.0
