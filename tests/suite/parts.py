@@ -105,6 +105,7 @@ SEPARATE = (
         sources=(
             "decent/worker",
             "decent/learning/scaled_rates.py",
+            "experiments/methods/cells.py",
             "experiments/quality/*.py",
             "experiments/quality/*.toml",
             "experiments/virtual_workers.py",

@@ -29,7 +29,8 @@ WORKERS = st.lists(st.integers(0, 500), max_size=20).map(tuple)
 REPORTS = st.builds(
     m.Report, COUNTS, COUNTS, st.floats(0, 1e300), means=st.none() | COUNTS, degree=...
 )
-VERDICTS = st.builds(m.Verdict, WORKERS, WORKERS, WORKERS, WORKERS, st.booleans())
+PAIRS = st.lists(st.tuples(COUNTS, COUNTS), max_size=3).map(tuple)
+VERDICTS = st.builds(m.Verdict, WORKERS, WORKERS, WORKERS, WORKERS, st.booleans(), PAIRS)
 DURATIONS = st.floats(0, m.LONGEST_S)
 SECONDS = st.floats(-1e12, 1e12)
 LAYERS = st.builds(m.Layer, st.integers(1, 2**32 - 1), st.integers(0, 2**62 - 1))
@@ -55,6 +56,10 @@ FIELDS = {
     m.OwnWeight: st.floats(0, 1e200),
     m.Reports | UnsetType: st.just(UNSET) | st.lists(REPORTS, max_size=5).map(tuple),
     m.Verdict | UnsetType: st.just(UNSET) | VERDICTS,
+    m.Pairs | UnsetType: st.just(UNSET) | PAIRS,
+    m.Terms: st.builds(
+        m.Terms, st.integers(0, 2) | st.tuples(LAYERS), DURATIONS, st.booleans(), COUNTS
+    ),
     m.Count: COUNTS,
     m.Known: st.integers(-1, 2**53 - 1),
     m.Check: st.integers(0, 2**64 - 1),
