@@ -82,11 +82,12 @@ def measure(settings: dict[str, Any], progress: Callable[[str, float], None]) ->
     cells: dict[str, dict[str, Any]] = {}
     for name, fields in settings["cells"].items():
         trainings = Trainings(msgspec.convert(fields, Cell), kept, code)
+        seeds = fields.get("seeds", settings["seeds"])
         rows = {}
         for contender in ["alone", *fields["contenders"]]:
             progress(f"{name}: {contender}", len(cells) / len(settings["cells"]))
             choice = trainings.tuned(contender) if fields.get("searches", True) else {}
-            results = [trainings.result(contender, choice, seed) for seed in settings["seeds"]]
+            results = [trainings.result(contender, choice, seed) for seed in seeds]
             means = dict(zip(Result._fields, map(fmean, zip(*results, strict=True)), strict=True))
             rows[contender] = means | {"losses": [each.loss for each in results], "choice": choice}
         rows["gossip"]["behind"] = rows["gossip"]["loss"] - rows["default"]["loss"]
@@ -102,10 +103,11 @@ def measure(settings: dict[str, Any], progress: Callable[[str, float], None]) ->
 
 def _row(cell: str, contender: str, row: dict[str, Any]) -> dict[str, Any]:
     names = [f"{key.rpartition('.')[2]} {value:g}" for key, value in row["choice"].items()]
+    spread = f" ± {stdev(row['losses']):.3f}" if len(row["losses"]) > 1 else ""
     return {
         "cell": cell if contender == "alone" else "",
         "method": contender,
-        "loss": f"{row['loss']:.3f} ± {stdev(row['losses']):.3f}",
+        "loss": f"{row['loss']:.3f}{spread}",
         "seconds": round(row["seconds"]),
         "bits sent": f"{row['bits']:.2f}",
         "chosen": ", ".join(names),
