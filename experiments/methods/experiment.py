@@ -37,7 +37,7 @@ SEARCHES: dict[str, dict[str, Sequence[float]]] = {
         "rate": RATES,
     },
 }
-"""Each search begins in the middle. The other contenders keep the rate of one machine."""
+"""Each search begins in the middle. The other contenders keep the cell's rate."""
 
 Choice = Mapping[str, float]
 
@@ -56,7 +56,8 @@ class Trainings:
         lr = cell.lr * choice.get("rate", 1)
         if contender == "alone":
             run = [cell.problem, cell.batch, cell.steps, lr, seed]
-            return Result(*self._kept.get(self._code, run, lambda: alone(cell, lr, seed)))
+            result = Result(*self._kept.get(self._code, run, lambda: alone(cell, lr, seed)))
+            return result._replace(seconds=cell.workers * result.seconds)  # for the whole batch
         words = [*WORDS[contender], *(f"{k}={v}" for k, v in choice.items() if k != "rate")]
         run = [*astuple(cell), *words, lr, seed]
         return Result(*self._kept.get(self._code, run, lambda: together(cell, lr, seed, words)))
@@ -125,7 +126,8 @@ def plot(figures: dict[str, Any], folder: Path) -> None:
         colours = [style.VERMILION if each == "gossip" else style.BLUE for each in rows]
         axes.scatter(losses, [*rows], color=colours)
         for place, row in enumerate(rows.values()):
-            axes.annotate(f"   {row['seconds']:.0f} s", (row["loss"], place), va="center")
+            label = f"{row['seconds']:,.0f} s"
+            axes.annotate(label, (row["loss"], place), (7, -3), textcoords="offset points")
         axes.invert_yaxis()
         axes.margins(x=0.25, y=0.15)
         axes.set(title=name, xlabel="held-out loss")
