@@ -149,7 +149,7 @@ def _explain_low_contribution(result: WorkerResult) -> str:
 def _remedy_for_method(result: WorkerResult) -> str:
     """Return advice, for the run's averaging method, on getting more updates to other workers."""
     method = result.get("method")
-    if method is not None and (method["schedule"] == "continuous" or method["codec"] == "sign"):
+    if method and (method["schedule"] == "continuous" or method.get("codec") == "sign"):
         return "check the connection to its peers"
     takes_means = (result.get("stats") or {}).get("means_due")
     averaging = method["averaging"] if method else None
