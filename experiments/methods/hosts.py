@@ -1,6 +1,6 @@
 """Fine-tune with an unchanged Trainer script: alone, and on four emulated hosts. This needs root.
 
-    python experiments/methods/hosts.py            about 8 minutes; writes hosts.json
+    python experiments/methods/hosts.py            about 11 minutes; writes hosts.json
     python experiments/methods/hosts.py --trial    a few steps, to see that it works
 
 Each host is a network namespace with a limited uplink and a folder of its own. All share the cores
