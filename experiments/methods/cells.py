@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import math
+import sys
 import time
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import NamedTuple
 
 import torch
 import virtual_workers
-from quality.trainings import small_problem
 from worth.problems import Learner, Problem, problem_of
+
+sys.path.append(str(Path(__file__).parents[1] / "quality"))
+from trainings import small_problem
 
 STRAY = 0.2
 """the share of skewed samples that belong to any worker, and not to the one of their class"""

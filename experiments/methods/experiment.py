@@ -10,7 +10,7 @@ from statistics import fmean, stdev
 from typing import Any
 
 import msgspec
-from cells import Cell, Result, alone, together
+from methods.cells import Cell, Result, alone, together
 
 from decent.dev.reproduce import style
 from decent.dev.reproduce.provenance import KeptResults, digest_experiment
