@@ -219,6 +219,8 @@ def describe_final_metrics(ideal: IdealSummary) -> Text:
     time = end.pop("time", 0.0)
     gradients = end.pop("gradients", 0.0)
     exchanges = end.pop("exchanges", 0.0)
+    for cost in ("virtual_seconds", "bytes"):  # other lines have them
+        end.pop(cost, None)
     measures = "".join(f", {name} {value:.3g}" for name, value in end.items() if value is not None)
     return Text(
         f"at time {time:.6g}: {gradients:.6g} gradients per worker, {exchanges:,.0f} exchanges"

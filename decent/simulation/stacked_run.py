@@ -69,6 +69,8 @@ class Costs(NamedTuple):
     time: float  # in expected steps
     gradients: float
     exchanges: float
+    seconds: float = 0.0  # virtual
+    bytes: float | None = None  # of payloads that were sent; None if that is unknown
 
     @property
     def events(self) -> float:
@@ -169,8 +171,11 @@ class StackedRun(ABC):
             "time": costs.time,
             "gradients": costs.gradients / (self.n * self.replicas),
             "exchanges": costs.exchanges / self.replicas,
+            "virtual_seconds": costs.seconds,
             **measures,
         }
+        if costs.bytes is not None:
+            point["bytes"] = costs.bytes / (self.n * self.replicas)
         self.curve.append(point)
         self._journal(point)
         self._recording_s += time.perf_counter() - started_s
@@ -216,7 +221,7 @@ class StackedRun(ABC):
             "replicas": self.replicas,
             "last": self.curve[-1] if self.curve else {},
         }
-        return {"ideal": ideal, "curve": self.curve}
+        return {"ideal": ideal, "curve": self.curve, "virtual_s": costs.seconds}
 
     def _events_per_s(self) -> float:
         """Return the events per second, without the time that recording took."""

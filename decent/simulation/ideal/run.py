@@ -127,9 +127,12 @@ class IdealRun(StackedRun):
                 self.record()
 
     def costs(self) -> Costs:
-        """Return the time, gradients and exchanges so far; a global average is n − 1 exchanges."""
-        means = int(self.engine.means[0]) * (self.n - 1) * self.replicas
-        return Costs(self.engine.time, self.engine.gradients, self.engine.exchanges + means)
+        """Return the costs so far; a global average is n − 1 exchanges."""
+        engine = self.engine
+        exchanges = engine.exchanges + int(engine.means[0]) * (self.n - 1) * self.replicas
+        seconds = engine.time * self.config.simulation.step_s
+        sent = 2 * exchanges * self.objective.size * engine.rows.element_size()
+        return Costs(engine.time, engine.gradients, exchanges, seconds, sent)
 
     def points(self) -> Tensor:
         """Return the parameters of all workers, [replicas · n, d]."""
