@@ -247,6 +247,9 @@ class RuntimeTable(Strict, frozen=True):
     """Number of GPUs that train as one worker, with DistributedDataParallel or FSDP."""
     ranks: bool = True
     """Set RANK, WORLD_SIZE, LOCAL_RANK and LOCAL_WORLD_SIZE, as torchrun does."""
+    records: Whole | Literal["auto"] = "auto"
+    """Number of points of a task's curve after its start; 0 turns it off. "auto" is 10, or fewer if
+    the model is large or measuring is slow."""
 
     @property
     def fixed_threads(self) -> int:
@@ -264,8 +267,9 @@ class SimulationTable(Strict, frozen=True):
     simulations."""
     replicas: Count = 1
     """Number of seeds to average over, in ideal simulations of convex tasks."""
-    records: Count = 100
-    """Number of points per curve, in ideal simulations."""
+    records: Count | Literal["auto"] = "auto"
+    """Number of points of the curve after its start. "auto" is 100; in network simulations it is
+    10, or fewer if measuring is slow."""
     device: str = "cpu"
     """Device for ideal simulations."""
     step_s: Positive = 0.1

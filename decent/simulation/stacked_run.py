@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from msgspec.structs import replace
 from torch import Tensor, nn
 
 from decent.config import Config
@@ -38,6 +39,8 @@ from decent.model.run_adapters import has_adapters, merge_adapters
 from decent.model.vector import Layout
 
 Watch = Callable[[list[Status]], object]
+RECORDS = 100
+"""The points of a curve after its start, unless the user gives their number."""
 MEASURED_AT_END = 64
 """The largest number of local models that are measured at the end of a run."""
 MEASURED_IN_RUN = 4
@@ -82,6 +85,10 @@ class StackedRun(ABC):
     """Base class of simulations that keep all workers' parameters as rows of one tensor."""
 
     def __init__(self, config: Config, out: Path | None) -> None:
+        asked = config.simulation.records
+        self.records = RECORDS if asked == "auto" else asked
+        """the number of points of the curve after its start"""
+        config = replace(config, simulation=replace(config.simulation, records=self.records))
         self.config = config
         self.out = out
         self.topology = config.make_topology()
@@ -164,7 +171,7 @@ class StackedRun(ABC):
         if isinstance(self.objective, BatchedTask):  # other objectives have measures of their own
             merged_measures = self.task.evaluate(self.model(self.merge_points(points), 0))
             measures |= {f"merged_{name}": float(value) for name, value in merged_measures.items()}
-            interval = max(1, self.config.simulation.records // LOCAL_MEASUREMENTS)
+            interval = max(1, self.records // LOCAL_MEASUREMENTS)
             if len(self.curve) % interval == 0:
                 measures |= self._measure_local_models(points)
         point = {

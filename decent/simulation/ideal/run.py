@@ -108,7 +108,7 @@ class IdealRun(StackedRun):
         a window.
         """
         saved_at = self.engine.time
-        record_every = self.config.steps / self.config.simulation.records
+        record_every = self.config.steps / self.records
 
         def between_windows() -> None:
             nonlocal saved_at
