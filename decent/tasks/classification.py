@@ -30,7 +30,7 @@ from torch.nn.functional import avg_pool2d, cross_entropy
 from torch.utils.data import TensorDataset
 
 from decent.errors import TaskError
-from decent.inputs.numbers import Amount, Count, Positive
+from decent.inputs.numbers import Amount, Count, Positive, Whole
 from decent.learning.shards import Indices, divide_by_class, divide_evenly, divide_skewed
 from decent.learning.task import Options, check_worker
 from decent.model.modules import evaluation_mode
@@ -181,6 +181,8 @@ class FashionMNIST(Classification):
     `train` images of its own, whose classes are drawn from Dir(α). The model has 10 282 parameters:
 
         conv 5×5/2 (1→16) – norm – ReLU – conv 3×3/2 (16→32) – norm – ReLU – linear (512→10)
+
+    It is evaluated on the first `test_images` test images, or on all if this is 0.
     """
 
     train: Count = 500
@@ -191,16 +193,22 @@ class FashionMNIST(Classification):
     norm: Literal["group", "batch"] = "group"
     seed: int = 0
     path: str = ""
+    test_images: Whole = 0
 
     name: ClassVar[str] = "fashion-mnist"
 
     def __post_init__(self) -> None:
         super().__post_init__()
         folder = Path(self.path) if self.path else DEBIAN
-        self.samples, self.test = (
-            _read_fashion_mnist(folder, "train"),
-            _read_fashion_mnist(folder, "t10k"),
-        )
+        self.samples = _read_fashion_mnist(folder, "train")
+        X, y = _read_fashion_mnist(folder, "t10k")
+        if self.test_images > len(y):
+            raise TaskError(
+                f"test_images = {self.test_images}, but {folder} has only {len(y)} test images",
+                remedy="leave the option out to evaluate on all of them",
+            )
+        count = self.test_images or len(y)
+        self.test = LabelledSamples(X[:count], y[:count])
 
     @staticmethod
     def status() -> str:

@@ -101,3 +101,14 @@ def test_the_packaged_files() -> None:
     assert len(task.test.y) == 10_000
     assert abs(float(task.samples.X.mean())) < 0.01
     assert abs(float(task.samples.X.std()) - 1) < 0.01
+
+
+def test_evaluation_can_use_the_first_test_images_only(folder: Path) -> None:
+    whole = FashionMNIST(path=str(folder))
+    task = FashionMNIST(path=str(folder), test_images=7)
+    assert len(whole.test.y) == 40
+    model = task.model()
+    loss = whole.loss(model, (whole.test.X[:7], whole.test.y[:7]))
+    assert task.evaluate(model)["loss"] == pytest.approx(loss.item())
+    with pytest.raises(TaskError, match=r"test_images = 41.*only 40"):
+        FashionMNIST(path=str(folder), test_images=41)
