@@ -14,6 +14,7 @@ schedule, clipping and more to the optimizer's update.
 from __future__ import annotations
 
 import math
+import random
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
@@ -21,6 +22,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Literal
 
+import numpy as np
 import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
@@ -39,6 +41,7 @@ from decent.learning.recipe import (
 from decent.learning.shards import endless_batches, worker_dataset
 from decent.learning.task import Task, load
 from decent.model.devices import find_devices
+from decent.model.vector import Vector, load_vector, to_vector
 from decent.schedule import stream
 
 SMOOTHING = 0.99
@@ -223,6 +226,36 @@ class Trainer:
         with self._using_own_rng_state(), self.averaged() as model, torch.random.fork_rng([]):
             return self.task.evaluate(model)
 
+    def copy_buffers(self) -> dict[str, Tensor]:
+        """Return copies of the buffers in the model's state, such as norm statistics."""
+        buffers = dict(self.model.named_buffers())
+        saved = self.model.state_dict() if buffers else {}
+        return {name: each.detach().clone() for name, each in buffers.items() if name in saved}
+
+    @contextmanager
+    def model_at(
+        self, parameters: Vector, buffers: Mapping[str, Tensor] | None = None
+    ) -> Iterator[nn.Module]:
+        """Yield the model with other `parameters` and `buffers`, and then restore it to the bit."""
+        own_parameters = to_vector(self.model)
+        own_buffers = self.copy_buffers()
+        modes = [(module, module.training) for module in self.model.modules()]
+        try:
+            self._load(parameters, buffers or {})
+            yield self.model
+        finally:
+            self._load(own_parameters, own_buffers)
+            for module, training in modes:
+                module.training = training
+
+    @torch.no_grad()
+    def _load(self, parameters: Vector, buffers: Mapping[str, Tensor]) -> None:
+        load_vector(self.model, parameters)
+        for name, values in buffers.items():
+            buffer = self.model.get_buffer(name)
+            if not torch.equal(buffer, values):  # constants may be views that cannot be written
+                buffer.resize_(values.shape).copy_(values)
+
     def batches(self, count: int) -> list[Any]:
         """Return `count` batches of the worker's data, always the same ones.
 
@@ -293,6 +326,20 @@ class Trainer:
 def torch_seed(seed: int, *names: str | int) -> int:
     """Return a seed for torch that depends on the run's `seed` and on `names`."""
     return int(stream(seed, *names).integers(2**63))
+
+
+@contextmanager
+def keeping_random_states() -> Iterator[None]:
+    """Restore the global generators of torch, NumPy and Python after the block."""
+    gpus = range(torch.cuda.device_count()) if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
+    of_numpy = np.random.get_state()
+    of_python = random.getstate()
+    try:
+        with torch.random.fork_rng(gpus):
+            yield
+    finally:
+        np.random.set_state(of_numpy)
+        random.setstate(of_python)
 
 
 @torch.no_grad()

@@ -268,7 +268,7 @@ def describe_duration(summary: Summary) -> str:
         text = f"interrupted after {wall}"
     ideal = summary.get("ideal")
     if ideal is not None:
-        return f"{text}, {ideal['events']:,} events, {ideal['events_per_s']:,.0f} per second"
+        text += f", {ideal['events']:,} events, {ideal['events_per_s']:,.0f} per second"
     virtual_s = summary.get("virtual_s")
     if virtual_s is not None:
         text += f", {virtual_s:.1f} s of virtual time"

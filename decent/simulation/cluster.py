@@ -105,6 +105,9 @@ class Cluster:
     `make(me, epoch, lines)` returns a new worker for one that restarts. `lines` is None, or the
     number of lines of the ledger to keep if the new worker will be restored from a checkpoint.
 
+    `on_progress(worker)` is called whenever a worker has taken or skipped steps, before it goes on
+    to its next step or to the merge.
+
     Every message is encoded into frames and decoded again, as in a real run. So a message that
     could not be sent raises a ProtocolError.
     """
@@ -122,7 +125,9 @@ class Cluster:
         seed: int = 0,
         make: Callable[[int, int, int | None], Worker] | None = None,
         shares_progress: bool = False,
+        on_progress: Callable[[Worker], object] = lambda worker: None,
     ) -> None:
+        self._on_progress = on_progress
         self._shares_progress = shares_progress
         self._followers: dict[int, CatchUpPolicy] = {}
         self.workers = {worker.me: worker for worker in workers}
@@ -138,6 +143,7 @@ class Cluster:
         self.slowdown: dict[int, float] = {}  # worker → factor of its steps' durations
         self.merges: dict[int, TreeAllReduce] = {}
         self.saved: dict[int, list[Tree]] = {me: [] for me in self.workers}  # checkpoints
+        self._awaited: int | None = None  # a worker that has not completed the merge
         self._generation = 0  # increases when all processes are killed
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
@@ -174,11 +180,14 @@ class Cluster:
 
     def finished(self) -> bool:
         """Return whether every live worker has completed the final merge."""
-        return self.merging and all(
-            me in self.merges and self.merges[me].closed
-            for me in self.workers
-            if me not in self.down
-        )
+        if not self.merging or (self._awaited is not None and not self._has_ended(self._awaited)):
+            return False
+        # This is called after every event, so one worker is watched until it has ended.
+        self._awaited = next((me for me in self.workers if not self._has_ended(me)), None)
+        return self._awaited is None
+
+    def _has_ended(self, me: int) -> bool:
+        return me in self.down or (me in self.merges and self.merges[me].closed)
 
     @property
     def alive(self) -> list[int]:
@@ -269,6 +278,7 @@ class Cluster:
                 progress.step, planned, progress.leader_progress(), self.now_s
             )
             progress.training = replace(progress.training, ahead=step - worker.context.clock.steps)
+        self._on_progress(worker)
         if worker.joining:  # it has no parameters yet
             self.at(
                 self.now_s + RETRY_S, lambda: self._act_if_alive(worker, self._schedule_next_step)

@@ -5,11 +5,15 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import numpy as np
+import torch
+from torch import Tensor, nn
 
 from decent.config import Config
 from decent.errors import RuntimeFault
@@ -17,15 +21,15 @@ from decent.files.journal import Journal
 from decent.files.records import Fault, HeldOut, Outcome, Status, WorkerResult
 from decent.files.run_folder import RunFolder, WorkerFolder
 from decent.learning import Trainer
+from decent.learning.curve_budget import AUTO_RECORDS, affordable_points
 from decent.learning.fingerprint import declared_fingerprint
 from decent.learning.held_out import compares_models, held_out_table
 from decent.learning.optimizer import check_step_size
 from decent.learning.result import ResultWriter
 from decent.learning.scaled_rates import ScaledRates, joint_lr_scaling_power
-from decent.merge import average, check_works_over_network, sets
+from decent.merge import check_works_over_network, sets
 from decent.model.buffers import WeightedModel
 from decent.model.frozen import FrozenParameters
-from decent.model.run_adapters import merge_adapters
 from decent.model.vector import (
     Layout,
     Vector,
@@ -37,7 +41,7 @@ from decent.model.vector import (
 )
 from decent.simulation.cluster import Cluster, step_durations
 from decent.simulation.network import Network
-from decent.simulation.stacked_run import Watch
+from decent.simulation.simulated_run import Costs, SimulatedRun, Watch
 from decent.topology import Link
 from decent.transport import configured
 from decent.worker import Driver, Ledger, Worker
@@ -49,18 +53,25 @@ METRICS_EVERY = 10
 """Local steps between two lines of a worker's metrics."""
 
 
-class NetworkRun:
+class NetworkRun(SimulatedRun):
     """A simulated run of `config`: real worker code on a modelled network, in virtual time."""
 
     def __init__(self, config: Config, out: Path | None) -> None:
-        self.config = config
-        self.out = out
-        self.topology = config.make_topology()
+        asked = config.simulation.records
+        records = min(AUTO_RECORDS, config.steps or 1) if asked == "auto" else asked
+        super().__init__(config, out, records)
         self.dynamics = config.make_dynamics()
-        n = self.topology.n
+        n = self.n
         self.trainers = [Trainer.of(config, me, n) for me in range(n)]
+        self.task = self.trainers[0].task
+        self._layout = Layout.of(self.trainers[0].model)
         check_step_size(self.dynamics, [trainer.optimizer for trainer in self.trainers])
         self.losses = [math.nan] * n
+        self._steps = [0] * n  # the run's step at each worker
+        self._all_steps = 0  # their sum
+        self._start_point_s = 0.0  # the processor time of the curve's first point
+        self._began_s = 0.0  # the processor time when training began
+        self._may_record_less = asked == "auto"
         self._journals: list[Journal] = []
         self._folders: list[WorkerFolder | None] = [None] * n
         if out is not None:
@@ -68,11 +79,10 @@ class NetworkRun:
         self._metrics = [
             self._open_journal(None if each is None else each.metrics) for each in self._folders
         ]
-        self.buffers: dict[str, Any] = {}
         self.held_out: HeldOut | None = None
-        self._initial: Vector | None = None
-        if compares_models(self.trainers[0].task):
-            self._initial = to_vector(self.trainers[0].model)
+        self._compared: list[Vector] = []  # on held-out data: the initial model, then each own
+        if compares_models(self.task):
+            self._compared.append(to_vector(self.trainers[0].model))
         self.writers = [
             ResultWriter(
                 me,
@@ -85,15 +95,17 @@ class NetworkRun:
         ]
         merge = config.make_merge()
         check_works_over_network(merge)
-        self.weights = [merge.weight(trainer.samples) for trainer in self.trainers]
+        weights = [merge.weight(trainer.samples) for trainer in self.trainers]
+        self.weights = torch.tensor(weights, dtype=torch.float64)
         self.cluster = Cluster(
             [self._make_worker(me) for me in range(n)],
             self._make_network(),
             learner=self._train_step,
             paces=step_durations(config, n),
-            weights=self.weights,
+            weights=weights,
             seed=config.seed,
             shares_progress=config.shares_progress,
+            on_progress=self._count_progress,
         )
 
     def _make_network(self) -> Network:
@@ -143,7 +155,7 @@ class NetworkRun:
         )
         rates = ScaledRates([trainer.optimizer], lambda: worker.progress)
         worker.context.set_lr_factor = rates.set_factor
-        worker.means.weight = self.weights[me]
+        worker.means.weight = float(self.weights[me])
         worker.run_progress.training = Training(config.steps, data=declared_fingerprint(config, me))
         if worker.slots.system.residual.any():
             trainer.optimizer.register_step_pre_hook(
@@ -164,7 +176,7 @@ class NetworkRun:
         if step % METRICS_EVERY == 0 or step == self.config.steps:
             self._metrics[me]({"step": step, "loss": self.losses[me]})
 
-    def run(self, watch: Watch) -> None:
+    def train(self, watch: Watch) -> None:
         """Simulate to the end. Raises RuntimeFault if all workers have failed."""
         shown_s = -math.inf
 
@@ -173,14 +185,103 @@ class NetworkRun:
             if time.perf_counter() > shown_s + REFRESH_S:
                 shown_s = time.perf_counter()
                 watch(self.status())
+            if cluster.down:  # the others may have waited only for a worker that has failed
+                self._record_due_points()
             return cluster.finished()
 
         try:
+            started_s = time.process_time()
+            self.record()
+            self._began_s = time.process_time()
+            self._start_point_s = self._began_s - started_s
             self.cluster.run(until=finished)
         finally:
             self.close()
         if not self.cluster.alive:
             raise RuntimeFault(next(iter(self.cluster.down.values())))
+
+    def _count_progress(self, worker: Worker) -> None:
+        """Note the run's step at a worker, and extend the curve if it has begun."""
+        step = min(worker.run_progress.step, self.config.steps)
+        self._all_steps += step - self._steps[worker.me]
+        self._steps[worker.me] = step
+        if self.curve:
+            self._record_due_points()
+
+    def _record_due_points(self) -> None:
+        """Record at even shares of all workers' steps. The last point follows the last step."""
+        down = self.cluster.down
+        planned = self.n * self.config.steps
+        done = self._all_steps + sum(self.config.steps - self._steps[me] for me in down)
+        while len(down) < self.n and len(self.curve) <= self.records:
+            if done * self.records < planned * len(self.curve):
+                return
+            if self._may_record_less:
+                self._fit_curve_to_budget()
+            else:
+                self.record()
+
+    def _fit_curve_to_budget(self) -> None:
+        """Choose the number of points, when the first one after the start would be due."""
+        self._may_record_less = False
+        training_s = (time.process_time() - self._began_s) * self.records
+        point_s = self._start_point_s
+        if self.config.init == "common":  # then only one model was measured
+            point_s *= 1 + min(self.n, self.measured)
+        affordable = affordable_points(point_s, training_s)
+        self.records = max(1, min(self.records, affordable))
+        if not affordable:
+            self.measured = 1
+
+    @property
+    def alive(self) -> Sequence[int]:
+        """The workers that have not failed."""
+        return self.cluster.alive
+
+    def costs(self) -> Costs:
+        """Return the costs so far; a mean over all workers is n − 1 exchanges."""
+        contexts = [worker.context for worker in self.cluster.workers.values()]
+        means = max(each.stats.means for each in contexts)
+        return Costs(
+            time=self.cluster.now_s / self.config.simulation.step_s,
+            gradients=sum(each.clock.steps for each in contexts),
+            exchanges=sum(each.stats.started for each in contexts) + means * (self.n - 1),
+            seconds=self.cluster.now_s,
+            bytes=sum(each.stats.bytes_sent for each in contexts),
+        )
+
+    def points(self) -> Tensor:
+        """Return copies of the live workers' parameters, [workers, d]."""
+        return torch.from_numpy(np.stack([self._present_parameters(me) for me in self.alive]))
+
+    def _present_parameters(self, me: int) -> Vector:
+        """Return a worker's parameters with its pending momentum, without changing the worker."""
+        worker = self.cluster.workers[me]
+        slots = worker.slots
+        now = worker.context.clock.time(self.cluster.now_s)
+        parameters: Vector = slots.array[0].copy()
+        if len(slots.array) > 1:
+            for chunk, since in enumerate(slots.state()["times"]):
+                passage = slots.systems[chunk].relative.passage(since, max(since, now))
+                span = slots.slice_of(chunk)
+                parameters[span] = passage[0] @ slots.array[:, span]
+        return parameters
+
+    def loss(self) -> float | None:
+        """Return the mean of the live workers' latest losses, or None before the first."""
+        losses = [self.losses[me] for me in self.alive if not math.isnan(self.losses[me])]
+        return fmean(losses) if losses else None
+
+    def measures(self, points: Tensor) -> dict[str, float]:
+        """Return the measures of the task's own objective, if it has one."""
+        if not hasattr(self.task, "objective"):
+            return {}
+        measures: dict[str, float] = self.task.objective(self.n).measures(points)
+        return measures
+
+    def model_at(self, point: Tensor, worker: int) -> AbstractContextManager[nn.Module]:
+        """Provide the model of `worker` with these parameters, and restore it afterwards."""
+        return self.trainers[worker].model_at(point.numpy())
 
     def status(self) -> list[Status]:
         """Return the present state of each worker for the live view."""
@@ -230,31 +331,33 @@ class NetworkRun:
             steps=worker.run_progress.step, own_steps=own_steps, loss=self.losses[me]
         )
 
-    def merge(self) -> tuple[dict[str, float], list[int]]:
+    def merged_models(self) -> tuple[ResultWriter, list[WeightedModel]]:
         """Put the merged parameters into the models of all workers that are alive.
 
-        Returns the merged model's measures, and the workers that were merged. If several separate
-        sets of workers have merged, these are those of the largest set.
+        If several separate sets of workers have merged, the largest set is returned.
         """
         among = sets.main_result(each.among for each in self.writers)
-        own = [to_vector(self.trainers[me].model) for me in among if self._initial is not None]
-        merged, factors_off = self._merged_vector(among)
+        if self._compared:
+            self._compared += [to_vector(self.trainers[me].model) for me in among]
         merges = self.cluster.merges
-        for me in self.cluster.alive:
+        mean = merges[among[0]].result
+        assert mean is not None
+        weights = [merges[me].weight for me in among]
+        merged = self._with_adapters(mean, [merges[me].vector for me in among], weights)
+        for me in self.alive:
             result = merged if me in among else merges[me].result
             self.cluster.workers[me].slots.array[0] = result
-        replicas = [
-            WeightedModel(trainer.model, merges[me].weight, trainer.batches(32), trainer.task.loss)
-            for me, trainer in enumerate(self.trainers)
-            if me in among
+        trainers = [self.trainers[me] for me in among]
+        return self.writers[among[0]], [
+            WeightedModel(trainer.model, weight, trainer.batches(32), trainer.task.loss)
+            for trainer, weight in zip(trainers, weights, strict=True)
         ]
-        first = among[0]
-        self.buffers = self.writers[first].finish_merge(
-            replicas, self.config.merge, factors_off=factors_off
-        )
-        if self._initial is not None:
-            self.held_out = self._compare_on_held_out([self._initial, *own], among)
-        return self.trainers[first].evaluate(), among
+
+    def evaluate_merged(self, model: nn.Module, among: list[int]) -> dict[str, float]:
+        """Return the merged model's metrics, and compare it with the others on held-out data."""
+        if self._compared:
+            self.held_out = self._compare_on_held_out(self._compared, among)
+        return self.trainers[among[0]].evaluate()
 
     def _compare_on_held_out(
         self, vectors: Sequence[Vector], among: Sequence[int]
@@ -275,25 +378,15 @@ class NetworkRun:
                 totals[row, column] = total
         if not counts.any():
             return None
-        return held_out_table(self.trainers[0].task, among, totals, counts)
-
-    def _merged_vector(self, among: Sequence[int]) -> tuple[Vector, float | None]:
-        """Return the merged parameters, and the error of averaging LoRA factors, if any."""
-        merges = [self.cluster.merges[me] for me in among]
-        merged = merges[0].result
-        assert merged is not None
-        layout = Layout.of(self.trainers[among[0]].model)
-        weights = [merge.weight for merge in merges]
-        own = [merge.vector for merge in merges]
-        return merge_adapters(layout, merged, own, lambda vectors: average(vectors, weights))
+        return held_out_table(self.task, among, totals, counts)
 
     def details(self) -> Outcome:
-        """Return the faults, virtual time and held-out losses, for the run's outcome."""
+        """Return the curve, virtual time, faults and held-out losses, for the run's outcome."""
         faults: list[Fault] = [
             {"worker": me, "at_s": round(self.cluster.died_s[me], 3), "what": cause}
             for me, cause in self.cluster.down.items()
         ]
-        outcome: Outcome = {"faults": faults, "virtual_s": self.cluster.now_s}
+        outcome: Outcome = {**super().details(), "faults": faults}
         if self.held_out is not None:
             outcome["held_out"] = self.held_out
         return outcome

@@ -26,7 +26,7 @@ from decent.simulation.ideal.run import IdealRun
 from decent.simulation.network_run import NetworkRun
 from decent.simulation.rounds import METHODS
 from decent.simulation.rounds.run import RoundsRun
-from decent.simulation.stacked_run import StackedRun, Watch
+from decent.simulation.simulated_run import SimulatedRun, Watch
 
 
 def simulate(
@@ -59,21 +59,8 @@ def simulate(
             run.run(on_status or (lambda statuses: None))
         except KeyboardInterrupt:
             interrupted = True
-        results = run.results()
-        merged: dict[str, float] = {}
-        merged_among: list[int] = []
-        if not interrupted:
-            merged, merged_among = run.merge()
-    return {
-        "results": results,
-        "merged": merged,
-        "merged_among": merged_among,
-        "buffers": run.buffers,
-        "faults": [],
-        "wall_s": time.perf_counter() - started_s,
-        "interrupted": interrupted,
-        **run.details(),
-    }
+        outcome = run.finish(interrupted)
+    return {**outcome, "wall_s": time.perf_counter() - started_s}
 
 
 def _without_averaging(config: Config) -> Config:
@@ -84,7 +71,7 @@ def _without_averaging(config: Config) -> Config:
     return msgspec.structs.replace(config.without_exchanges(), dynamics=dynamics)
 
 
-def _simulation_class(config: Config) -> Callable[..., NetworkRun | StackedRun]:
+def _simulation_class(config: Config) -> Callable[..., SimulatedRun]:
     """Return the class that simulates `config.method`."""
     name = config.method.name
     if is_import_path(name):
@@ -104,8 +91,9 @@ def compare(config: Config) -> dict[str, Any]:
     """
     isolated = simulate(_without_averaging(config))
     workers = config.make_topology().n
-    metrics = [result["metrics"] for result in isolated["results"]]
-    mean = {name: float(np.mean([each[name] for each in metrics])) for name in metrics[0]}
+    metrics = [result["metrics"] for result in isolated["results"] if result.get("metrics")]
+    names = metrics[0] if metrics else {}
+    mean = {name: float(np.mean([each[name] for each in metrics])) for name in names}
     with torch_threads(config.runtime.fixed_threads):
         synchronous = tuned_all_reduce(
             lambda: [Trainer.of(config, me, workers) for me in range(workers)], config.steps

@@ -1,105 +1,53 @@
 """The base of simulated runs whose workers are rows of one tensor.
 
-These are ideal simulations and round-based methods. The run folder gets `merged.safetensors` and
-`curve.jsonl`. A line of the curve has the time in expected steps, gradients per worker, all
-exchanges, the consensus distance, the loss, the measures of the objective, and the task's measures
-of the model that a merge would give at that time, with the prefix `merged_`.
+These are ideal simulations and round-based methods.
 """
 
 from __future__ import annotations
 
 import time
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from abc import abstractmethod
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from statistics import fmean
-from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
 
 from decent.config import Config
 from decent.errors import ConfigError
-from decent.files.journal import Journal
 from decent.files.records import IdealSummary, Outcome, Status, WorkerResult
-from decent.files.run_folder import RunFolder
 from decent.learning.local_optimizer import LocalOptimizer, make_local_optimizer
-from decent.learning.objective import BatchedTask, Objective, consensus_distance, starting_points
+from decent.learning.objective import BatchedTask, Objective, starting_points
 from decent.learning.optimizer import check_step_size, default_optimizer, make_optimizer
 from decent.learning.recipe import split_options
 from decent.learning.result import ResultWriter
 from decent.learning.task import load
 from decent.learning.trainer import torch_seed
-from decent.merge import average
 from decent.merge.joint import Joint, merge_vectors
 from decent.model.buffers import WeightedModel
-from decent.model.run_adapters import has_adapters, merge_adapters
 from decent.model.vector import Layout
+from decent.simulation.simulated_run import Costs as Costs
+from decent.simulation.simulated_run import SimulatedRun, evenly_spaced
+from decent.simulation.simulated_run import Watch as Watch
+from decent.simulation.simulated_run import jensen_shannon_divergence as jensen_shannon_divergence
 
-Watch = Callable[[list[Status]], object]
 RECORDS = 100
 """The points of a curve after its start, unless the user gives their number."""
 MEASURED_AT_END = 64
 """The largest number of local models that are measured at the end of a run."""
-MEASURED_IN_RUN = 4
-"""The largest number of local models that are measured at one point of the curve."""
-LOCAL_MEASUREMENTS = 10
-"""How often local models are measured in the course of a run."""
 
 
-def _evenly_spaced(workers: int, most: int) -> list[int]:
-    """Return at most `most` of the numbers 0 … workers − 1, evenly spaced."""
-    chosen: list[int] = np.linspace(0, workers - 1, min(workers, most)).round().astype(int).tolist()
-    return chosen
-
-
-def jensen_shannon_divergence(predictions: Sequence[Tensor]) -> float:
-    """Return the Jensen–Shannon divergence of the models' probabilities, [samples, classes] each.
-
-    This is H(mean p) − mean H(p) in nats, averaged over the samples.
-    """
-    probabilities = torch.stack([*predictions]).double()
-    mean = probabilities.mean(0, keepdim=True)
-    entropies = torch.special.entr(torch.cat([mean, probabilities])).sum(2).mean(1)
-    return float(entropies[0] - entropies[1:].mean())
-
-
-class Costs(NamedTuple):
-    """The costs of a run so far, summed over all workers and replicas."""
-
-    time: float  # in expected steps
-    gradients: float
-    exchanges: float
-    seconds: float = 0.0  # virtual
-    bytes: float | None = None  # of payloads that were sent; None if that is unknown
-
-    @property
-    def events(self) -> float:
-        """The number of gradients and exchanges."""
-        return self.gradients + self.exchanges
-
-
-class StackedRun(ABC):
+class StackedRun(SimulatedRun):
     """Base class of simulations that keep all workers' parameters as rows of one tensor."""
 
     def __init__(self, config: Config, out: Path | None) -> None:
         asked = config.simulation.records
-        self.records = RECORDS if asked == "auto" else asked
-        """the number of points of the curve after its start"""
-        config = replace(config, simulation=replace(config.simulation, records=self.records))
-        self.config = config
-        self.out = out
-        self.topology = config.make_topology()
-        self.n = self.topology.n
-        self.replicas = config.simulation.replicas
-        self.curve: list[dict[str, float]] = []
-        self.buffers: dict[str, Any] = {}
-        self.factors_off: float | None = None
-        """how far the mean factors of adapters were off in the latest merge"""
+        records = RECORDS if asked == "auto" else asked
+        # A checkpoint has this configuration, and is the same for "auto" as for its number.
+        config = replace(config, simulation=replace(config.simulation, records=records))
+        super().__init__(config, out, records, config.simulation.replicas)
         self._started_s = time.perf_counter()
-        self._recording_s = 0.0
         self._events_before = 0.0  # of the run that this one resumes
         torch.manual_seed(torch_seed(config.seed, "ideal"))
         self.task = load(config.task.name, config.seed, **config.task.options)
@@ -112,22 +60,6 @@ class StackedRun(ABC):
         self.weights = torch.tensor(weights, dtype=torch.float64)
 
     @abstractmethod
-    def train(self, watch: Watch) -> None:
-        """Simulate to the end, recording the training curve and passing progress to `watch`."""
-
-    @abstractmethod
-    def costs(self) -> Costs:
-        """Return the simulated time and the numbers of gradients and exchanges so far."""
-
-    @abstractmethod
-    def points(self) -> Tensor:
-        """Return the parameters of all workers, [replicas · n, d]."""
-
-    @abstractmethod
-    def loss(self) -> float | None:
-        """Return the mean of the workers' latest losses, or None if the objective has no loss."""
-
-    @abstractmethod
     def worker_result(self, me: int) -> WorkerResult:
         """Return the `steps`, `loss` and `stats` of a worker."""
 
@@ -137,65 +69,13 @@ class StackedRun(ABC):
 
     def run(self, watch: Watch) -> None:
         """Simulate from the present state to the end, and write the curve."""
-        self._journal = Journal(RunFolder(self.out).curve if self.out else None)
         self._started_s = time.perf_counter()
         self._events_before = self.costs().events
-        try:
-            for point in self.curve:
-                self._journal(point)
-            self.train(watch)
-        finally:
-            self._journal.close()
+        super().run(watch)
 
-    def record(self) -> None:
-        """Measure the workers' current models, and append the metrics to the training curve.
-
-        With several replicas, it has the mean of each measure over them, and the standard error.
-        """
-        started_s = time.perf_counter()
-        costs = self.costs()
-        points = self.points()
-        by_replica = [
-            {"consensus": consensus_distance(replica), **self.objective.measures(replica)}
-            for replica in torch.split(points, self.n)
-        ]
-        names = list(by_replica[0])
-        measures = {name: float(np.mean([each[name] for each in by_replica])) for name in names}
-        loss = self.loss()
-        if loss is not None:
-            measures["loss"] = loss
-        if self.replicas > 1:
-            for name in names:
-                deviation = np.std([each[name] for each in by_replica], ddof=1)
-                measures[f"{name}_error"] = float(deviation / self.replicas**0.5)
-        if isinstance(self.objective, BatchedTask):  # other objectives have measures of their own
-            merged_measures = self.task.evaluate(self.model(self.merge_points(points), 0))
-            measures |= {f"merged_{name}": float(value) for name, value in merged_measures.items()}
-            interval = max(1, self.records // LOCAL_MEASUREMENTS)
-            if len(self.curve) % interval == 0:
-                measures |= self._measure_local_models(points)
-        point = {
-            "time": costs.time,
-            "gradients": costs.gradients / (self.n * self.replicas),
-            "exchanges": costs.exchanges / self.replicas,
-            "virtual_seconds": costs.seconds,
-            **measures,
-        }
-        if costs.bytes is not None:
-            point["bytes"] = costs.bytes / (self.n * self.replicas)
-        self.curve.append(point)
-        self._journal(point)
-        self._recording_s += time.perf_counter() - started_s
-
-    def _measure_local_models(self, points: Tensor) -> dict[str, float]:
-        """Return the mean metrics of a few workers' models, and how their predictions differ."""
-        models = [self.model(points[me], me) for me in _evenly_spaced(self.n, MEASURED_IN_RUN)]
-        by_model = [self.task.evaluate(model) for model in models]
-        measures = {f"local_{name}": fmean(each[name] for each in by_model) for name in by_model[0]}
-        if hasattr(self.task, "predictions"):
-            predictions = [self.task.predictions(model) for model in models]
-            measures["divergence"] = jensen_shannon_divergence(predictions)
-        return measures
+    def measures(self, points: Tensor) -> dict[str, float]:
+        """Return the objective's measures of one replica's parameters."""
+        return self.objective.measures(points)
 
     def status(self) -> Status:
         """Return the present state for the live view."""
@@ -228,7 +108,7 @@ class StackedRun(ABC):
             "replicas": self.replicas,
             "last": self.curve[-1] if self.curve else {},
         }
-        return {"ideal": ideal, "curve": self.curve, "virtual_s": costs.seconds}
+        return {**super().details(), "ideal": ideal}
 
     def _events_per_s(self) -> float:
         """Return the events per second, without the time that recording took."""
@@ -241,7 +121,7 @@ class StackedRun(ABC):
         If there are many workers, only some of them have measures.
         """
         points = self.points()
-        measured = _evenly_spaced(self.n, MEASURED_AT_END)
+        measured = evenly_spaced(self.n, MEASURED_AT_END)
         metrics = {me: self.task.evaluate(self.model(points[me], me)) for me in measured}
         return [
             {
@@ -253,11 +133,8 @@ class StackedRun(ABC):
             for me in range(self.n)
         ]
 
-    def merge(self) -> tuple[dict[str, float], list[int]]:
-        """Merge the workers' models (of the first seed, if there are several), and save the result.
-
-        Returns the merged model's measures, and the workers that were merged.
-        """
+    def merged_models(self) -> tuple[ResultWriter, list[WeightedModel]]:
+        """Return the writer of the result, and the merged model with each worker's buffers."""
         merged_point = self.merge_points(self.points_to_merge())
         writer = ResultWriter(0, self.out)
         # Without buffers the merged model is the same at all workers, so that one is enough.
@@ -272,10 +149,11 @@ class StackedRun(ABC):
             for me in workers
         ]
         writer.set_merged(list(range(self.n)))
-        self.buffers = writer.finish_merge(
-            replicas, self.config.merge, factors_off=self.factors_off
-        )
-        return self.task.evaluate(replicas[0].model), writer.among
+        return writer, replicas
+
+    def model_at(self, point: Tensor, worker: int) -> AbstractContextManager[nn.Module]:
+        """Provide a new model with these parameters, and with the buffers of `worker`."""
+        return nullcontext(self.model(point, worker))
 
     def model(self, point: Tensor, worker: int) -> nn.Module:
         """Return a model of the task with these parameters, and with the buffers of `worker`."""
@@ -289,17 +167,7 @@ class StackedRun(ABC):
             rows = points[: self.n].cpu().double().numpy()
             base = self.initial_points()[0].double().numpy()
             return torch.from_numpy(merge_vectors(self.merge_operator, rows, base=base)).to(points)
-        merged = (self.weights / self.weights.sum()).to(points) @ points[: self.n]
-        if not has_adapters(self._layout):
-            return merged
-        weights = self.weights.tolist()
-        vector, self.factors_off = merge_adapters(
-            self._layout,
-            merged.cpu().numpy(),
-            [*points[: self.n].cpu().numpy()],
-            lambda vectors: average(vectors, weights),
-        )
-        return torch.from_numpy(vector).to(merged)
+        return super().merge_points(points)
 
     def initial_points(self) -> Tensor:
         """Return the parameters at the start, [replicas · n, d].

@@ -36,7 +36,8 @@ from decent.schedule.intensity import AdaptiveClock
 from decent.simulation.cluster import step_durations
 from decent.simulation.ideal.engine import Engine, initial_state
 from decent.simulation.ideal.events import Events, Scheduled
-from decent.simulation.stacked_run import Costs, StackedRun, Watch
+from decent.simulation.simulated_run import Costs, Watch
+from decent.simulation.stacked_run import StackedRun
 
 
 class IdealRun(StackedRun):

@@ -11,7 +11,7 @@ import torch
 
 from decent import config as configs
 from decent.simulation import simulate
-from decent.simulation.stacked_run import jensen_shannon_divergence
+from decent.simulation.simulated_run import jensen_shannon_divergence
 
 
 def run(out: Path | None = None, **given: Any) -> dict[str, Any]:
@@ -30,7 +30,7 @@ def test_recording_does_not_change_the_results(task: str) -> None:
 
 
 def test_a_curve_has_measures_of_a_merged_model() -> None:
-    curve = run(**{"simulation.records": 20})["curve"]
+    curve = run(**{"simulation.records": 40})["curve"]
     looked = [point for point in curve if "local_accuracy" in point]
     assert len(looked) == 11
     assert looked[0]["divergence"] == pytest.approx(0, abs=1e-6)  # all begin alike
