@@ -35,7 +35,7 @@ from decent.files.outputs import OutputFolder, check_folder, new_folder
 from decent.files.records import MethodNames, Outcome, Status, Summary
 from decent.files.run_folder import RunFolder
 from decent.files.writing import warn_on_os_error, write_stored
-from decent.inputs import deadline, toml, trust
+from decent.inputs import deadline, finder, toml, trust
 from decent.inputs.script import IN_WORKER, NONE, Script
 from decent.launcher import alone, secret_arguments
 from decent.launcher import resume as resuming
@@ -265,13 +265,22 @@ def make_plan(
         out = Path(out)
         check_folder(out)
     config = secret_arguments.hide(msgspec.structs.replace(config, workers=topology.n))
+    return Plan(_name_of_run(source, config), config, topology, out)
+
+
+def _name_of_run(source: configs.Source, config: Config) -> str:
+    """Name a run after its script, its configuration or its task.
+
+    An included configuration, such as "digits", does not lend its name to the user's own task.
+    """
     if config.script.is_set:
-        name = config.script.name
-    elif isinstance(source, str | Path):
-        name = Path(source).stem
-    else:
-        name = config.task.name.rpartition(":")[2]
-    return Plan(name, config, topology, out)
+        return config.script.name
+    task = config.task.name.rpartition(":")[2]
+    if not isinstance(source, str | Path) or source == DEFAULT:
+        return task
+    if trust.is_import_path(config.task.name) and source in finder.included_files("launch"):
+        return task
+    return Path(source).stem
 
 
 def _task_options(settings: Sequence[str], name: str) -> Collection[str]:
