@@ -15,10 +15,11 @@ import importlib
 import importlib.util
 import inspect
 import sys
+import threading
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 from decent.compat import renamed
 from decent.errors import InputError, did_you_mean
@@ -26,6 +27,17 @@ from decent.inputs import trust
 from decent.inputs.trust import is_import_path
 
 FORMS = "package.module:attribute or path/to/file.py:attribute"
+
+
+class _LoadedFile(NamedTuple):
+    """A user's Python file that has run: its content at that time, and the resulting module."""
+
+    source: bytes
+    module: ModuleType
+
+
+_loaded_files: dict[Path, _LoadedFile] = {}
+_loading = threading.RLock()  # a file may load another one
 
 
 def make_by_name(
@@ -90,7 +102,10 @@ def load_object(reference: str, error: type[InputError], kind: str = "") -> Any:
 
 
 def _import_module_or_file(name: str) -> ModuleType:
-    """Import the module `name`, or the file if it ends in .py."""
+    """Import the module `name`, or the file if it ends in .py.
+
+    A file runs once in a process, and again whenever its content has changed.
+    """
     if not name.endswith(".py"):
         if str(Path.cwd()) not in sys.path and "" not in sys.path:
             sys.path.insert(0, str(Path.cwd()))  # as `python -m` would
@@ -98,13 +113,30 @@ def _import_module_or_file(name: str) -> ModuleType:
     path = Path(name).resolve()
     if not path.is_file():
         raise FileNotFoundError(f"no file {path}")
-    unique = f"decent_plugin_{path.stem}"
-    spec = importlib.util.spec_from_file_location(unique, path)
+    with _loading:
+        source = path.read_bytes()
+        if path not in _loaded_files or _loaded_files[path].source != source:
+            _loaded_files[path] = _LoadedFile(source, _run_file(path, source))
+        return _loaded_files[path].module
+
+
+def _run_file(path: Path, source: bytes) -> ModuleType:
+    """Run the `source` of a file as a new module, under a name that no other module has."""
+    name = f"decent_plugin_{path.stem}"
+    number = 1
+    while name in sys.modules:
+        number += 1
+        name = f"decent_plugin_{path.stem}_{number}"
+    spec = importlib.util.spec_from_file_location(name, path)
     assert spec is not None
-    assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
-    sys.modules[unique] = module
-    spec.loader.exec_module(module)
+    sys.modules[name] = module
+    try:
+        # Python's cache of bytecode would miss an edit of the same size within the same second.
+        exec(compile(source, path, "exec", dont_inherit=True), vars(module))
+    except BaseException:
+        sys.modules.pop(name, None)
+        raise
     return module
 
 
