@@ -1,10 +1,10 @@
 """Read the curves of a run: what it measured over time, from `metrics.jsonl` of each worker, and
-from `curve.jsonl` of an ideal simulation. Also write them as a CSV table, with a row per point:
+from `curve.jsonl` of the whole run. Also write them as a CSV table, with a row per point:
 
-    run,worker,step,measure,value
-    runs/digits,0,10,loss,0.95
+    run,worker,step,measure,value,bytes,virtual_seconds,real_seconds
+    runs/digits,,10,loss,0.95,38440,1.02,
 
-`step` counts local steps; in an ideal simulation, the expected ones. `worker` is empty if the
+`step` counts local steps; in `curve.jsonl`, the expected ones. `worker` is empty if the
 measure is one of all workers. The prefix `merged_` marks measures of the merged model, `local_`
 those of a worker's own model; measures without a prefix are of a training step.
 """
@@ -12,17 +12,28 @@ those of a worker's own model; measures without a prefix are of a training step.
 from __future__ import annotations
 
 import csv
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from decent.files import journal
 from decent.files.run_folder import RunFolder
 from decent.files.writing import replacing_atomically
 from decent.observe.traces import check_run_folder
 
-COLUMNS = ("run", "worker", "step", "measure", "value")
+
+class Costs(NamedTuple):
+    """What a run has spent up to a point of its curve; None if that was not recorded."""
+
+    bytes: float | None = None
+    """sent by a worker, on average"""
+    virtual_seconds: float | None = None
+    real_seconds: float | None = None
+
+
+COLUMNS = ("run", "worker", "step", "measure", "value", *Costs._fields)
 
 
 @dataclass
@@ -33,17 +44,30 @@ class Curve:
     measure: str
     steps: list[float] = field(default_factory=list)
     values: list[float] = field(default_factory=list)
+    costs: list[Costs] = field(default_factory=list)
+
+    def without_common_start(self) -> Curve:
+        """Return the curve for a plot. Workers that start from one model have a consensus distance
+        of 0 up to rounding, which would stretch a logarithmic axis: that point is left out."""
+        values = self.values
+        if self.measure != "consensus" or len(values) < 3 or values[0] >= values[1] / 100:
+            return self
+        return Curve(self.worker, self.measure, self.steps[1:], values[1:], self.costs[1:])
 
 
 def read_curves(run: Path) -> list[Curve]:
     """Return all curves in a run folder. Raises DamagedFile for a file that cannot be read."""
     found: dict[tuple[int | None, str], Curve] = {}
     for worker, step, measures in _read_metric_logs(run):
+        costs = Costs()
+        if worker is None:
+            costs = Costs(*(measures.pop(name, None) for name in Costs._fields))
         for name, value in measures.items():
             if isinstance(value, int | float):  # null is a value that was not finite
                 curve = found.setdefault((worker, name), Curve(worker, name))
                 curve.steps.append(step)
                 curve.values.append(value)
+                curve.costs.append(costs)
     return [*found.values()]
 
 
@@ -74,14 +98,26 @@ def write_csv(runs: Sequence[Path], file: Path) -> None:
     """
     for run in runs:
         check_run_folder(run)
+    rows = (
+        (str(run), curve.worker, step, curve.measure, value, *costs)
+        for run in runs
+        for curve in read_curves(run)
+        for step, value, costs in zip(curve.steps, curve.values, curve.costs, strict=True)
+    )
+    write_table(file, COLUMNS, rows)
+
+
+def write_table(file: Path, columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
+    """Write a CSV file. None is an empty cell, and no text becomes a formula in a spreadsheet."""
     with (
         replacing_atomically(file) as temporary,
         temporary.open("w", encoding="utf-8", newline="") as text,
     ):
         table = csv.writer(text, lineterminator="\n")
-        table.writerow(COLUMNS)
-        for run in runs:
-            for curve in read_curves(run):
-                worker = "" if curve.worker is None else curve.worker
-                for step, value in zip(curve.steps, curve.values, strict=True):
-                    table.writerow((run, worker, step, curve.measure, value))
+        table.writerows(map(_without_formula, row) for row in chain([columns], rows))
+
+
+def _without_formula(cell: Any) -> Any:
+    if isinstance(cell, str) and cell.lstrip().startswith(("=", "+", "-", "@")):
+        return f"'{cell}"
+    return cell

@@ -24,6 +24,8 @@ BLUE, VERMILION, GREEN, PURPLE = "#0072B2", "#D55E00", "#009E73", "#CC79A7"
 ORANGE, SKY, GREY, BLACK = "#E69F00", "#56B4E9", "#777777", "#000000"
 CYCLE = (BLUE, VERMILION, GREEN, PURPLE, ORANGE, SKY, BLACK)
 MARKERS = "osD^vPX"
+DASHES = ((), (4, 1.5), (1, 1.2), (5, 1.2, 1, 1.2), (2.2, 1.2), (4, 1, 1, 1, 1, 1))
+"""the patterns of lines, which also tell them apart in black and white"""
 SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
 STYLE: dict[str, Any] = {
@@ -48,16 +50,35 @@ STYLE: dict[str, Any] = {
     "svg.hashsalt": "decent",
     "path.simplify_threshold": 0.3,
 }
+PAPER: dict[str, Any] = {
+    **dict.fromkeys(("font.size", "legend.fontsize"), 8),
+    **dict.fromkeys(("xtick.labelsize", "ytick.labelsize"), 7.5),
+    **dict.fromkeys(("axes.linewidth", "xtick.major.width", "ytick.major.width"), 0.6),
+    "axes.titlesize": 8.5,
+    "axes.titleweight": "bold",
+    "grid.linewidth": 0.5,
+    "lines.linewidth": 1.3,
+    "savefig.dpi": 300,
+    "pdf.fonttype": 42,  # TrueType: publishers refuse the default, Type 3
+    "svg.fonttype": "path",  # looks the same without the font
+}
+"""the changes to `STYLE` for a figure that is printed at its own size"""
+FORMATS: dict[str, dict[str, None]] = {
+    ".svg": {"Date": None, "Creator": None},
+    ".pdf": {"CreationDate": None, "Creator": None, "Producer": None},
+    ".png": {"Software": None},
+}
+"""the suffixes of figures → the metadata that are left out, so that files are reproducible"""
 
 
 @contextmanager
-def use_plot_style() -> Iterator[None]:
-    """Apply the style to all plots in a `with` block. No window opens."""
+def use_plot_style(changes: dict[str, Any] | None = None) -> Iterator[None]:
+    """Apply the style, with these `changes`, to all plots in a `with` block. No window opens."""
     from cycler import cycler
     from matplotlib import pyplot
 
     pyplot.switch_backend("svg")
-    look: Any = {**STYLE, "axes.prop_cycle": cycler(color=CYCLE)}
+    look: Any = {**STYLE, "axes.prop_cycle": cycler(color=CYCLE), **(changes or {})}
     with pyplot.rc_context(look):
         try:
             yield
@@ -128,6 +149,28 @@ def finish(
         axes.legend()
 
 
+def legend_above(axes: Any) -> None:
+    """Put the legend above the axes, where it hides no data."""
+    labels = axes.get_legend_handles_labels()[1]
+    if labels:
+        columns = max(1, 52 // (max(map(len, labels)) + 6))  # characters in a row
+        axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=columns, columnspacing=1)
+
+
+def make_logarithmic(axes: Any, name: str) -> None:
+    """Make the axis "x" or "y" logarithmic, with several labelled marks however short it is."""
+    from matplotlib.ticker import LogLocator, NullFormatter
+
+    getattr(axes, f"set_{name}scale")("log", nonpositive="mask")
+    axis = getattr(axes, f"{name}axis")
+    low, high = getattr(axes, f"get_{name}lim")()
+    if high / low < 200:
+        axis.set_major_locator(LogLocator(subs=(1, 2, 5) if high / low < 30 else (1, 3)))
+    is_plain = high / low < 200 or 1e-3 < low < high < 1e5
+    axis.set_major_formatter("{x:g}" if is_plain else _format_power_of_ten)
+    axis.set_minor_formatter(NullFormatter())
+
+
 def _format_power_of_ten(value: float, position: int | None = None) -> str:
     """Return the label of a mark on a logarithmic axis, such as 10⁻³."""
     exponent = round(math.log10(value))
@@ -136,9 +179,9 @@ def _format_power_of_ten(value: float, position: int | None = None) -> str:
     return "10" + str(exponent).translate(SUPERSCRIPTS)
 
 
-def save(figure: Any, path: Path) -> None:
-    """Write the figure as SVG. The same figure always gives the same bytes."""
-    figure.savefig(path, format="svg", metadata={"Date": None, "Creator": None})
+def save(figure: Any, path: Path, suffix: str = ".svg") -> None:
+    """Write the figure in one of the `FORMATS`. The same figure always gives the same bytes."""
+    figure.savefig(path, format=suffix[1:], metadata=FORMATS[suffix])
 
 
 def figure_to_svg(figure: Any, name: str) -> str:

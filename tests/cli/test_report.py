@@ -114,10 +114,15 @@ def test_curves_equal_the_journals(runs: Path, tmp_path: Path) -> None:
     rows = [*csv.DictReader(table.open())]
     first = json.loads((both[0] / "workers" / "1" / "metrics.jsonl").read_text().split("\n")[0])
     here = {"run": str(both[0]), "worker": "1", "step": "10", "measure": "loss"}
+    here |= dict.fromkeys(("bytes", "virtual_seconds", "real_seconds"), "")
     assert here | {"value": str(first["loss"])} in rows
     last = json.loads((both[1] / "curve.jsonl").read_text().splitlines()[-1])
     found = {row["measure"]: float(row["value"]) for row in rows if row["run"] == str(both[1])}
-    assert found == {name: value for name, value in last.items() if name != "time"} | found
+    for name in ("bytes", "virtual_seconds"):
+        found[name] = float(rows[-1][name])
+    assert {name: value for name, value in last.items() if name != "time"}.items() <= found.items()
+    assert [*rows[0]][:5] == ["run", "worker", "step", "measure", "value"]
+    assert {row["real_seconds"] for row in rows} == {""}
     assert decent("report", *both, "--csv", table).exit_code == 2  # it exists
     assert decent("report", tmp_path, "--csv", tmp_path / "none.csv").exit_code == 2
     assert [*tmp_path.iterdir()] == [table]

@@ -69,7 +69,8 @@ def plot_losses(runs: Runs) -> Plot | None:
                     "" if number else f"\N{ZERO WIDTH SPACE}{machine.name}"
                 )  # it may begin with _
                 axes.plot(*zip(*points, strict=True), color=_colour(row), label=label)
-        style.finish(axes, x="the run's step", y="loss")
+        style.finish(axes, x="the run's step", y="loss", legend=False)
+        style.legend_above(axes)
 
     caption = "Means of ten batches. A machine whose loss stays apart may have other data."
     return Plot("Training loss of each machine", caption, draw)

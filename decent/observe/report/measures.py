@@ -54,7 +54,7 @@ OVER_STEPS = (
     LOSS,
     OverSteps(
         "Accuracy during training",
-        "accuracy",
+        "accuracy (%)",
         "Merged: the accuracy of a merge at that point. Local: that of the workers' own models.",
         ("merged_accuracy", "local_accuracy", "accuracy"),
         together=True,
@@ -120,19 +120,39 @@ def plot_over_steps(runs: Runs, plot: OverSteps) -> Plot | None:
             end = axes.dataLim.x1
             axes.plot(end, merged_loss, "D", color=style.BLACK, label="merged model")
         values = np.concatenate([each.get_ydata() for each in axes.lines])
-        low, high = np.quantile(values, (0.02, 1.0))
-        log = "y" if low > 0 and high / low > LOGARITHMIC else ""
-        if log and values.min() < low / 100:  # a few values near zero at the start
-            axes.set_ylim(low / 2, high * 2)
-        legend = several or len(axes.lines) > 1
-        style.finish(axes, x="local steps", y=plot.axis, log=log, legend=legend)
+        style.finish(axes, x="local steps", y=plot.axis, legend=False)
+        scale_y_axis(axes, plot.measures[0], values)
+        if several or len(axes.lines) > 1:
+            style.legend_above(axes)
 
-    return Plot(plot.title, caption, draw)
+    return Plot(plot.title, caption, draw, 3.0 + 0.1 * len(groups))
+
+
+def is_percentage(measure: str, values: Array) -> bool:
+    """Return whether these values are accuracies between 0 and 1, which are shown in percent."""
+    return "accuracy" in measure and bool(np.all(values <= 1))
+
+
+def scale_y_axis(axes: Any, measure: str, values: Array) -> None:
+    """Choose the y axis for `values`: logarithmic if they span decades, but never for accuracy."""
+    if is_percentage(measure, values):
+        axes.yaxis.set_major_formatter(lambda value, position: f"{100 * value:.4g}")
+    positive = values[values > 0]
+    if "accuracy" in measure or len(positive) <= len(values) / 2 or values.min() < 0:
+        return
+    low, high = np.quantile(positive, (0.02, 1.0))
+    if high / low > LOGARITHMIC:
+        if positive.min() < low / 1e4:  # a few values that are zero up to rounding
+            axes.set_ylim(low / 2, high * 2)
+        style.make_logarithmic(axes, "y")
 
 
 def _curves_of_metric(run: ReportedRun, measure: str) -> list[Curve]:
     """Return a run's curves of the metric `measure` that have at least two points."""
-    return [each for each in run.curves if each.measure == measure and len(each.steps) > 1]
+    found = [each for each in run.curves if each.measure == measure and len(each.steps) > 1]
+    of_all = [each for each in found if each.worker is None]
+    of_workers = [each for each in found if each.worker is not None]
+    return [each.without_common_start() for each in of_workers or of_all]
 
 
 def _draw_curves(axes: Any, curves: Sequence[Curve], label: str, number: int) -> None:
@@ -194,9 +214,14 @@ def plot_results(runs: Runs) -> Plot | None:
             value = run.merged_metrics[name]
             axes.plot(value, row, "D", color=style.BLACK, markersize=8, label=labels[1])
         axes.set_yticks(range(len(rows)), [run.name if len(runs) > 1 else "" for run in rows])
-        axes.set_ylim(len(rows) - 0.5, -1.2)
+        axes.set_ylim(len(rows) - 0.5, -0.5)
         axes.tick_params("y", length=0)
-        style.finish(axes, x=name.replace("_", " "), y="")
+        label = name.replace("_", " ")
+        if is_percentage(name, axes.dataLim.intervalx):
+            axes.xaxis.set_major_formatter(lambda value, position: f"{100 * value:.4g}")
+            label += " (%)"
+        style.finish(axes, x=label, y="", legend=False)
+        style.legend_above(axes)
 
     caption = "The workers' own models before the merge, and the merged model."
     return Plot("Effect of the merge", caption, draw, 1.6 + 0.3 * len(rows))

@@ -22,7 +22,7 @@ from decent.observe.live import describe_statuses
 from decent.observe.report import machines, markup, measures, times
 from decent.observe.report.measures import Plot
 from decent.observe.report.previews import render_previews
-from decent.observe.report.runs import ReportedRun
+from decent.observe.report.runs import ReportedRun, duration_s
 from decent.observe.result_tables import (
     describe_duration,
     describe_final_metrics,
@@ -169,25 +169,32 @@ def _single_run_sections(run: ReportedRun, first_plots: Sequence[Plot]) -> Itera
 def _compare_runs(runs: Sequence[ReportedRun]) -> Iterator[str]:
     """Yield the outcome of each of several runs, and a table with a row for each."""
     names = list(dict.fromkeys(name for run in runs for name in run.merged_metrics))
-    table = make_table("run", "workers", "steps", "seconds", "MB sent", *names)
+    clocks = _clocks(runs)
+    seconds = [f"{clock} seconds" for clock in clocks]
+    table = make_table("run", "workers", "steps", *seconds, "MB sent", *names)
     for run in runs:
         steps = None
-        took_s = None
+        took_s: list[float | None] = [None] * len(clocks)
         if run.summary is not None:
             steps = run.summary["steps"]
-            took_s = run.summary.get("virtual_s") or run.summary["wall_s"]
+            took_s = [duration_s(run.summary, clock) for clock in clocks]
         sent = [each["bytes"]["sent"] or 0 for each in run.workers]
         table.add_row(
             run.name,
             str(len(run.workers) or len(run.timelines)),
             format_value(steps, ","),
-            format_value(took_s, ".1f"),
+            *(format_value(each, ".1f") for each in took_s),
             format_value(sum(sent) / 1e6 if any(sent) else None, ".1f"),
             *(format_metric(name, run.merged_metrics.get(name)) for name in names),
         )
         yield _outcome_paragraph(run, f"{run.name}: ")
         yield _audit_paragraph(run)
     yield markup.html_table(table)
+
+
+def _clocks(runs: Sequence[ReportedRun]) -> list[str]:
+    """Return the kinds of seconds that these runs have. Each gets its own column and plots."""
+    return sorted({run.clock for run in runs})
 
 
 def _plots_section(runs: Sequence[ReportedRun], without: Sequence[Plot] = ()) -> str:
@@ -198,8 +205,8 @@ def _plots_section(runs: Sequence[ReportedRun], without: Sequence[Plot] = ()) ->
         measures.plot_results(runs),
         *(measures.plot_over_steps(runs, each) for each in measures.OVER_STEPS),
         None if _uses_continuous_averaging(runs[0]) else times.plot_traffic(runs),
-        times.plot_time_use(runs),
-        times.plot_exchanges(runs),
+        *(times.plot_time_use(runs, clock) for clock in _clocks(runs)),
+        *(times.plot_exchanges(runs, clock) for clock in _clocks(runs)),
         times.plot_events(runs),
     ]
     shown = {each.title for each in without}

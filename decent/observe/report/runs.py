@@ -83,6 +83,14 @@ class ReportedRun:
         return {} if self.summary is None else self.summary["merged"]
 
     @property
+    def clock(self) -> str:
+        """The kind of its seconds: "virtual" in a simulation, otherwise "real"."""
+        if self.summary is not None:
+            return clock_of(self.summary)
+        is_virtual = any(costs.virtual_seconds for each in self.curves for costs in each.costs)
+        return "virtual" if is_virtual else "real"
+
+    @property
     def read_s(self) -> float:
         """The time from which every worker's trace was loaded; 0 if no trace was truncated."""
         timelines = self.timelines.values()
@@ -96,6 +104,21 @@ class ReportedRun:
             for exchange in timeline.exchanges:
                 edges[min(me, exchange.peer), max(me, exchange.peer)] += 1
         return edges
+
+
+def clock_of(summary: Summary) -> str:
+    """Return the kind of a run's seconds: "virtual" in a simulation, otherwise "real"."""
+    return "virtual" if summary.get("virtual_s") or summary.get("ideal") else "real"
+
+
+def duration_s(summary: Summary, clock: str) -> float | None:
+    """Return the "virtual" or "real" seconds of a run, or None if it has none of this kind.
+
+    The time that a simulation took to compute is neither.
+    """
+    if clock != clock_of(summary):
+        return None
+    return summary.get("virtual_s") if clock == "virtual" else summary["wall_s"]
 
 
 def read_run(folder: Path, name: str = "") -> ReportedRun:

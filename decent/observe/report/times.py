@@ -96,16 +96,15 @@ def _draw_worker_name(axes: Any, name: str, position: np.ndarray[Any, Any], insi
     axes.text(*(1.12 * position), name, ha=side, va="center", color=style.BLACK, fontsize=8)
 
 
-def plot_time_use(runs: Runs) -> Plot | None:
-    """Plot how workers spent their time: a bar per worker, or per run if there are several runs."""
+def plot_time_use(runs: Runs, clock: str) -> Plot | None:
+    """Plot how workers spent their time: a bar per worker, or one per run with this `clock`."""
     if len(runs) == 1:
         run = runs[0]
         shown = [*run.timelines][:: 1 + len(run.timelines) // (MOST_BARS + 1)]
         rows = {run.worker_name(me): _seconds_by_activity(run, [me]) for me in shown}
     else:
-        rows = {
-            run.name: _seconds_by_activity(run, [*run.timelines]) for run in runs if run.timelines
-        }
+        traced = [run for run in runs if run.timelines and run.clock == clock]
+        rows = {run.name: _seconds_by_activity(run, [*run.timelines]) for run in traced}
     if not rows:
         return None
 
@@ -120,14 +119,12 @@ def plot_time_use(runs: Runs) -> Plot | None:
         ticks = range(0, len(rows), 1 + len(rows) // MOST_LABELS)
         axes.set_yticks(ticks, [[*rows][k] for k in ticks])
         axes.invert_yaxis()
-        style.finish(axes, x="seconds", y="worker" if len(runs) == 1 else "", legend=False)
+        style.finish(axes, x=f"{clock} seconds", y="worker" if len(runs) == 1 else "", legend=False)
         axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=4, columnspacing=1)
 
     caption = "Training never waits for a peer."
     if any(row["waiting"] for row in rows.values()):
         caption = f"Waiting: for the worker's own communicator process. {caption}"
-    if any(run.summary and run.summary.get("virtual_s") for run in runs):
-        caption += " Seconds of a simulation are virtual."
     height = 1.4 + 0.22 * min(len(rows), MOST_LABELS)
     return Plot("How workers spent their time", caption, draw, height)
 
@@ -153,14 +150,14 @@ def _seconds_by_activity(run: ReportedRun, ids: Sequence[int]) -> dict[str, floa
     return {part: fmean(each[part] for each in parts) for part in PARTS}
 
 
-def plot_exchanges(runs: Runs) -> Plot | None:
-    """Return the plot of the exchanges per second, of all workers together."""
+def plot_exchanges(runs: Runs, clock: str) -> Plot | None:
+    """Plot the exchanges per second of all workers together, for the runs with this `clock`."""
     ends: dict[str, list[float]] = {}  # run → when its exchanges were completed
     spans: dict[str, tuple[float, float]] = {}
     for run in runs:
         timelines = run.timelines.values()
         found = [each.end_s for timeline in timelines for each in timeline.exchanges]
-        if len(found) > 1:
+        if len(found) > 1 and run.clock == clock:
             began_s = min(timeline.began_s for timeline in timelines)
             ended_s = max(timeline.ended_s for timeline in timelines)
             ends[run.name] = found
@@ -175,7 +172,9 @@ def plot_exchanges(runs: Runs) -> Plot | None:
             counts, edges = np.histogram(found, intervals, spans[name])
             colour = style.CYCLE[order.index(name) % len(style.CYCLE)]
             axes.stairs(counts / np.diff(edges), edges, label=name, color=colour, linewidth=1.6)
-        style.finish(axes, x="seconds", y="exchanges per second", legend=len(runs) > 1)
+        style.finish(axes, x=f"{clock} seconds", y="exchanges per second", legend=False)
+        if len(runs) > 1:
+            style.legend_above(axes)
 
     caption = f"Completed exchanges of all workers together.{_truncated_traces_note(runs)}"
     return Plot("Exchanges over time", caption, draw, 2.4)
@@ -208,7 +207,7 @@ def plot_events(runs: Runs) -> Plot | None:
             axes.plot(times, ids, MARKERS[k % len(MARKERS)], color=colour, label=label[:40])
         axes.invert_yaxis()
         axes.yaxis.get_major_locator().set_params(integer=True, min_n_ticks=1)
-        style.finish(axes, x="seconds", y="worker", legend=False)
+        style.finish(axes, x=f"{run.clock} seconds", y="worker", legend=False)
         axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=2)
 
     caption = "Each line is a worker, from its first step to its last event."
