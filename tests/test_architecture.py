@@ -35,7 +35,7 @@ LAYERS = [
     {"simulation"},
     {"integrations", "launcher", "observe"},
     {"execution", "experts"},
-    {"plan"},
+    {"plan", "sweep"},
     {"dev"},
     {"cli"},
 ]

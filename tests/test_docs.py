@@ -23,6 +23,7 @@ from decent.experts.model import settings as experts
 from decent.experts.model.settings import Settings
 from decent.learning.task import option_names
 from decent.observe import summarise
+from decent.sweep.file import SweepFile
 from decent.topology import family
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -90,6 +91,8 @@ def test_toml_is_toml(block: Block) -> None:
     tables = tomllib.loads(block.text)
     if "data" in tables:
         msgspec.convert(tables, Settings)
+    elif "methods" in tables:
+        msgspec.convert(tables, SweepFile)
     elif block.page.parent.name == "docs":
         from_dict(tables)
 

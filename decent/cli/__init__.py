@@ -24,6 +24,7 @@ from decent.cli.plan import plan
 from decent.cli.relay import relay
 from decent.cli.report import report
 from decent.cli.simulate import simulate
+from decent.cli.sweep import sweep
 from decent.cli.tasks import tasks
 from decent.cli.template import template
 from decent.cli.top import top
@@ -45,9 +46,9 @@ def main() -> None:
     """
 
 
-for command in (launch, invite, join, leave, finish, top, report, merge, simulate, plan, tasks):
+for command in (launch, invite, join, leave, finish, top, report, merge, simulate, sweep, plan):
     main.add_command(command)
-for command in (topology, worker, relay, template, keygen, experts, dev):
+for command in (tasks, topology, worker, relay, template, keygen, experts, dev):
     main.add_command(command)
 for command in (commands.audit, commands.doctor, commands.schedule, commands.trace):
     main.add_command(command)

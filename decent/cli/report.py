@@ -1,4 +1,4 @@
-"""`decent report`: explain a run on a page, check it, or write its curves or events to a file."""
+"""`decent report`: explain a run on a page, check it, draw a figure, or export curves or events."""
 
 from __future__ import annotations
 
@@ -15,9 +15,26 @@ UNREADABLE = 3
 """the exit code of --audit if a file of the run cannot be read"""
 
 
-@click.command(short_help="Explain a run on one HTML page, or check it.")
+@click.command(short_help="Explain a run on one HTML page, draw a figure, or check a run.")
 @click.argument("runs", nargs=-1, required=True, type=FILE, metavar="DIR...")
-@options.output_file_option("File for the page.  [report.html in the run folder]")
+@options.output_file_option(
+    "File for the page, or for a figure: .svg, .pdf or .png.  [report.html in the run folder]"
+)
+@click.option(
+    "--x",
+    "xs",
+    multiple=True,
+    type=click.Choice(["steps", "seconds", "bytes"]),
+    help="Draw a figure with this x axis. Repeat it for several panels.  [all]",
+)
+@click.option(
+    "--y",
+    "ys",
+    multiple=True,
+    metavar="METRIC",
+    help="Draw a figure of this metric, such as merged_accuracy, local_accuracy, loss or "
+    "consensus. Repeat it for several panels.",
+)
 @click.option("--csv", type=FILE, metavar="FILE", help="Write the curves to a CSV file instead.")
 @click.option(
     "--trace",
@@ -42,6 +59,8 @@ def report(
     ctx: click.Context,
     runs: tuple[Path, ...],
     out: Path | None,
+    xs: tuple[str, ...],
+    ys: tuple[str, ...],
     csv: Path | None,
     trace: Path | None,
     audit: bool,
@@ -53,9 +72,13 @@ def report(
 
     You can do this at any time, also during the run.
 
+    A figure is for a paper: it shows means and bands over the seeds, of a sweep or of runs that
+    differ only in their seed.
+
     \b
       decent report runs/digits-20260101-120000
       decent report runs/ring runs/star -o both.html
+      decent report runs/sweep --x seconds --y local_accuracy -o figure.pdf
       decent report runs/ring --csv curves.csv
       decent report runs/ring --trace trace.json
       decent report runs/ring --audit
@@ -69,6 +92,8 @@ def report(
     chosen = [option for option, given in outputs.items() if given]
     if len(chosen) > 1:
         raise click.UsageError(f"give only one of {' and '.join(chosen)}")
+    if (xs or ys) and chosen not in ([], ["-o"]):
+        raise click.UsageError(f"--x and --y draw a figure, and do not work with {chosen[0]}")
     if (edges or as_json) and not audit:
         raise click.UsageError("--edges and --json work only with --audit")
     if (audit or trace) and len(runs) > 1:
@@ -79,8 +104,45 @@ def report(
         write_trace(runs[0], trace, "--trace")
     elif csv is not None:
         _write_curves(runs, csv)
+    elif xs or ys or _is_sweep(runs) or (out and out.suffix.lower() in (".svg", ".pdf", ".png")):
+        _write_figure(runs, out, xs, ys)
     else:
         _write_page(runs, out)
+
+
+def _is_sweep(folders: Sequence[Path]) -> bool:
+    """Return whether the user has given a sweep. Raises UsageError if there are other folders."""
+    from decent.observe.report.groups import is_sweep
+
+    sweeps = [folder for folder in folders if is_sweep(folder)]
+    if sweeps and len(folders) > 1:
+        raise click.UsageError(f"{sweeps[0]} is a sweep: give it without other folders")
+    return bool(sweeps)
+
+
+def _write_figure(
+    folders: Sequence[Path], out: Path | None, xs: Sequence[str], ys: Sequence[str]
+) -> None:
+    """Draw the figure of a sweep or of several runs, and print where it is."""
+    from decent.errors import ConfigError
+    from decent.files.outputs import check_file, explaining_write_errors
+    from decent.observe import style
+    from decent.observe.report import figure, groups
+
+    if out is None and len(folders) > 1:
+        raise ConfigError("a figure of several runs needs a file name", remedy="give -o FILE.pdf")
+    if out is not None:
+        if out.suffix.lower() not in style.FORMATS:
+            raise ConfigError(f"-o {out}", "the name of a figure, ending in .svg, .pdf or .png")
+        check_file(out)
+    if _is_sweep(folders):
+        found, metric = groups.read_sweep(folders[0])
+    else:
+        found, metric = groups.group_by_seed(folders), ""
+    files = [out] if out else [folders[0] / name for name in figure.DEFAULT_FILES]
+    with explaining_write_errors(files[0]):
+        figure.write_figure(found, files, xs, ys, metric)
+    click.echo("\n".join(map(str, files)))
 
 
 def _write_page(runs: Sequence[Path], out: Path | None) -> None:
@@ -101,13 +163,17 @@ def _write_page(runs: Sequence[Path], out: Path | None) -> None:
 
 
 def _write_curves(runs: Sequence[Path], file: Path) -> None:
-    """Write the curves of these runs as a CSV table."""
+    """Write the curves of these runs, or of a sweep, as a CSV table."""
     from decent.files.outputs import check_file, explaining_write_errors
     from decent.observe import curves
+    from decent.observe.report import groups
 
     check_file(file, option="--csv")
     with explaining_write_errors(file, "--csv"):
-        curves.write_csv(runs, file)
+        if _is_sweep(runs):
+            groups.write_csv(groups.read_sweep(runs[0])[0], file)
+        else:
+            curves.write_csv(runs, file)
     click.echo(file)
 
 

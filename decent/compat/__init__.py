@@ -36,7 +36,7 @@ METADATA = {TEXT: str(FORMAT)}
 """the metadata of every safetensors file that this release writes"""
 UNCHANGED = (
     *("curve", "hosts", "images", "keys", "machines", "metrics", "owners"),
-    *("rows", "samples", "settings", "trace", "training_settings"),
+    *("rows", "samples", "settings", "sweep", "trace", "training_settings"),
 )
 """the kinds of files that need no upgrade steps"""
 

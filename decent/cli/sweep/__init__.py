@@ -1,0 +1,55 @@
+"""`decent sweep`: simulate several methods, cases and seeds, and draw their figure."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from decent.cli.options import FILE
+
+
+@click.command(short_help="Tune and compare methods in simulations.")
+@click.argument("file", type=FILE, metavar="FILE.toml")
+@click.option("-o", "--out", type=FILE, metavar="DIR", help="Folder for the results.  [runs/FILE]")
+@click.option(
+    "-j",
+    "--jobs",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Number of runs at a time.  [one for each core]",
+)
+def sweep(file: Path, out: Path | None, jobs: int | None) -> None:
+    """Simulate each method of FILE.toml in each case and on several seeds, and write a table, a
+    figure and a CSV file. Each method is tuned first, on a seed that is not reported.
+
+    \b
+      base = "digits"
+      seeds = [1, 2, 3]
+      tune.optimizer.lr = [0.03, 0.1, 0.3]
+      methods.D-PSGD = { method = "dpsgd" }
+      methods.gossip = { averaging = "gossip" }
+      cases.equal = {}
+      cases.stragglers = { simulation.step_spread = 0.5 }
+
+    The same command continues an interrupted sweep. After a change of the file, it makes only the
+    runs that are new. `decent report DIR` draws other figures.
+    """
+    from decent.cli.sweep.results import write_results
+    from decent.observe.console import make_console
+    from decent.observe.live import progress_line
+    from decent.sweep.file import read_sweep_file
+    from decent.sweep.tuning import SweepRun
+    from decent.system.resources import cores
+
+    planned = read_sweep_file(file)
+    folder = out or Path("runs", file.stem)
+    console = make_console(stderr=True)
+    try:
+        with progress_line(console) as tell:
+            in_log = not console.is_terminal
+            SweepRun(planned, folder, jobs or cores(), lambda text: tell(text, in_log)).run()
+    except KeyboardInterrupt:
+        click.echo("finished runs are kept; to continue, repeat the command", err=True)
+        raise
+    write_results(folder)

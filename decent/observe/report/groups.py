@@ -1,0 +1,200 @@
+"""Read groups of runs that differ only in their seed: those of a sweep, or ordinary run folders."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import msgspec
+
+from decent.config import overrides
+from decent.errors import ConfigError
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_stored
+from decent.inputs import toml
+from decent.observe.curves import Costs, Curve, read_curves, write_table
+from decent.observe.report.runs import duration_s
+from decent.observe.summary import read_summary
+from decent.observe.traces import check_run_folder
+
+SWEEP_FILE = "sweep.json"
+USUAL_METRICS = ("merged_accuracy", "merged_loss", "distance", "loss")
+"""The default metric is the first of these that the runs have."""
+LONGEST_NAME = 60
+"""the most characters of the settings that name a group"""
+
+
+class Selection(msgspec.Struct):
+    """What a sweep has chosen for one method in one case. Folders are relative to the sweep's."""
+
+    case: str
+    method: str
+    values: dict[str, Any] = {}
+    """the chosen point of the grid"""
+    tuning: list[dict[str, Any]] = []
+    """the `values`, `folder` and `score` of each point; a diverged run has no score"""
+    runs: dict[str, str] = {}
+    """reported seed → its folder"""
+    diverged: list[int] = []
+    """the other reported seeds"""
+
+
+class SweepRecord(msgspec.Struct):
+    """The content of sweep.json. It has no selections until the sweep has ended."""
+
+    metric: str = ""
+    selections: list[Selection] = []
+
+
+class MeasuredRun:
+    """The curves of a run as a whole, and its results after the final merge."""
+
+    def __init__(self, folder: Path) -> None:
+        check_run_folder(folder)
+        self.folder = folder
+        file = RunFolder(folder).summary
+        self.summary = read_summary(file) if file.exists() else None
+        found = read_curves(folder)
+        self.curves = {each.measure: each for each in found if each.worker is None}
+        for name in {each.measure for each in found} - self.curves.keys():
+            self.curves[name] = _mean_of_workers([each for each in found if each.measure == name])
+
+    def steps_of(self, curve: Curve) -> list[float]:
+        """Return how many steps a worker had made on average, at each point of `curve`."""
+        made = self.curves.get("gradients")
+        if made is None or not any(made.values):
+            return curve.steps
+        by_time = dict(zip(made.steps, made.values, strict=True))
+        return [by_time.get(step, step) for step in curve.steps]
+
+    @property
+    def last_step(self) -> float:
+        """The steps of a worker at the end, on average."""
+        return max((self.steps_of(each)[-1] for each in self.curves.values()), default=0.0)
+
+    @property
+    def total(self) -> Costs:
+        """The costs of the whole run, with its final merge."""
+        if self.summary is None:
+            return Costs()
+        sent = [each["bytes"]["sent"] for each in self.summary["workers"]]
+        known = [each.costs[-1].bytes for each in self.curves.values()]
+        if any(sent):
+            known.append(fmean(each for each in sent if each is not None))
+        most = max((each for each in known if each is not None), default=None)
+        return Costs(most, duration_s(self.summary, "virtual"), duration_s(self.summary, "real"))
+
+    @property
+    def merged(self) -> dict[str, Any]:
+        """The metrics of the model after the final merge."""
+        return {} if self.summary is None else dict(self.summary["merged"])
+
+    @property
+    def final(self) -> dict[str, float]:
+        """The last value of each measure, if it is finite; `merged_…` are after the final merge."""
+        found: dict[str, Any] = {name: each.values[-1] for name, each in self.curves.items()}
+        if self.summary is not None:
+            found |= {f"local_{name}": each for name, each in self.summary["local_mean"].items()}
+            found |= {f"merged_{name}": each for name, each in self.merged.items()}
+        return {
+            name: each for name, each in found.items() if each is not None and math.isfinite(each)
+        }
+
+
+def _mean_of_workers(curves: Sequence[Curve]) -> Curve:
+    """Return the mean at each step of the workers that have measured there."""
+    by_step: dict[float, list[float]] = {}
+    for curve in curves:
+        for step, value in zip(curve.steps, curve.values, strict=True):
+            by_step.setdefault(step, []).append(value)
+    steps = sorted(by_step)
+    means = [fmean(by_step[step]) for step in steps]
+    return Curve(None, curves[0].measure, steps, means, [Costs()] * len(steps))
+
+
+@dataclass
+class Group:
+    """The runs of one method in one case."""
+
+    case: str
+    method: str
+    runs: list[MeasuredRun]
+    values: dict[str, Any] = field(default_factory=dict)
+    """the tuned settings"""
+    diverged: Sequence[int] = ()
+    """the seeds that are not among `runs`"""
+
+
+def is_sweep(folder: Path) -> bool:
+    """Return whether `decent sweep` has written this folder."""
+    return (folder / SWEEP_FILE).is_file()
+
+
+def read_sweep(folder: Path) -> tuple[list[Group], str]:
+    """Return the reported runs of a sweep, and its metric. Raises ConfigError before its end."""
+    record = read_stored(folder / SWEEP_FILE, "sweep", SweepRecord)
+    if not record.selections:
+        message = f"the sweep in {folder} has not ended"
+        raise ConfigError(message, remedy="to continue it, repeat its command decent sweep")
+    groups = []
+    for each in record.selections:
+        runs = [MeasuredRun(folder / name) for name in each.runs.values()]
+        groups.append(Group(each.case, each.method, runs, each.values, each.diverged))
+    return groups, record.metric
+
+
+def group_by_seed(folders: Sequence[Path]) -> list[Group]:
+    """Return ordinary runs in groups whose configurations differ only in `seed`.
+
+    A group is named after its folders, such as "ring" for ring-1 and ring-2. If that is ambiguous,
+    groups are named after the settings in which they differ.
+    """
+    found: dict[frozenset[str], list[MeasuredRun]] = {}
+    for run in map(MeasuredRun, folders):
+        tables = toml.read(RunFolder(run.folder).config)
+        overrides.remove_keys(tables, ["seed", "format", "defaulted"])
+        found.setdefault(frozenset(overrides.format_overrides(tables)), []).append(run)
+    names = [_common_name(runs) for runs in found.values()]
+    if not all(names) or len({*names}) < len(names):
+        common = frozenset.intersection(*found)
+        names = [", ".join(sorted(each - common)).replace('"', "") for each in found]
+    groups = [Group("", name, runs) for name, runs in zip(names, found.values(), strict=True)]
+    for group in groups:
+        if not 0 < len(group.method) <= LONGEST_NAME:
+            group.method = str(group.runs[0].folder)
+    return groups
+
+
+def _common_name(runs: Sequence[MeasuredRun]) -> str:
+    """Return the name of these runs' folders without the seed, or "" if they have none."""
+    names = {run.folder.resolve().name for run in runs}
+    if len(names) > 1:
+        names = {re.sub(r"([-_. ]?seed|[-_.]s)?[-_.= ]?\d+$", "", name) for name in names}
+    return names.pop() if len(names) == 1 else ""
+
+
+def write_csv(groups: Sequence[Group], file: Path) -> None:
+    """Write the curves of a sweep as a tidy table. `final_…` are measured after the merge."""
+    tuned = [*dict.fromkeys(key for group in groups for key in group.values)]
+    costs = ("step", "bytes", "virtual_seconds")
+    tuned_columns = [f"tuned {key}" if key == "method" else key for key in tuned]
+    columns = ("case", "method", "seed", *tuned_columns, *costs, "measure", "value")
+
+    def rows(group: Group, run: MeasuredRun) -> Iterator[tuple[Any, ...]]:
+        assert run.summary is not None
+        first = (group.case, group.method, run.summary["seed"], *map(group.values.get, tuned))
+        for name, curve in sorted(run.curves.items()):
+            points = zip(run.steps_of(curve), curve.costs, curve.values, strict=True)
+            for step, spent, value in points:
+                yield *first, step, spent.bytes, spent.virtual_seconds, name, value
+        for name, value in run.merged.items():
+            total = run.total
+            yield *first, run.last_step, total.bytes, total.virtual_seconds, f"final_{name}", value
+
+    runs = [(group, run) for group in groups for run in group.runs if run.summary]
+    write_table(file, columns, (row for group, run in runs for row in rows(group, run)))

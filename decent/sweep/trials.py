@@ -1,0 +1,178 @@
+"""One run of a sweep: its configuration, what identifies it, and how it is carried out."""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import json
+import os
+import shutil
+import sys
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, replace
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from decent import execution, simulation
+from decent.config import overrides
+from decent.errors import ConfigError, InputError, InputWarning, RuntimeFault
+from decent.files.records import Status
+from decent.files.writing import read_stored, write_stored
+from decent.inputs.trust import is_import_path
+from decent.version import VERSION
+
+FINISHED = "finished.json"
+NETWORK_COST = 4
+"""roughly how much longer a step takes over a modelled network than in the other simulations"""
+
+
+class Finished(msgspec.Struct):
+    """The content of finished.json, the last file that a run of a sweep writes."""
+
+    fault: str = ""
+    """how the run has diverged, if it has"""
+    notices: list[str] = []
+
+
+@dataclass(frozen=True)
+class Trial:
+    """A run of a sweep. Trials with the same `folder` have the same result."""
+
+    label: str
+    plan: execution.Plan
+    folder: str
+    """relative to the folder of the sweep"""
+    notices: list[str]
+    """the warnings about its configuration"""
+
+    def __str__(self) -> str:
+        return f"{self.label}, seed {self.plan.config.seed}"
+
+    @property
+    def cost(self) -> int:
+        """A guess of its duration, in arbitrary units."""
+        config = self.plan.config
+        factor = NETWORK_COST if config.method.name == "network" else 1
+        return factor * config.steps * self.plan.topology.n
+
+    def finished(self, out: Path) -> Finished | None:
+        """Return how it has ended in the sweep's folder `out`, or None if it has not."""
+        file = out / self.folder / FINISHED
+        return read_stored(file, "sweep", Finished) if file.exists() else None
+
+
+def plan_trial(
+    label: str, base: str | None, layers: Sequence[Mapping[str, Any]], seed: int
+) -> Trial:
+    """Plan a run with `layers` of settings, of which the last has priority. Raises ConfigError."""
+    keys = {key for layer in layers for key in layer}
+    if keys & {"seed", "simulation.replicas"}:
+        remedy = "list the seeds at the top of the file: seeds = [1, 2, 3]"
+        raise ConfigError(f"{label}: a run of a sweep cannot choose its seeds", remedy=remedy)
+    words = [word for layer in layers for word in overrides.format_overrides(layer)]
+    try:
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always", InputWarning)
+            plan = execution.make_plan(base, [*words, f"seed={seed}"], real=False, scripts=False)
+    except InputError as error:
+        raise ConfigError(f"{label}: {error}") from None
+    config = plan.config
+    if config.simulation.replicas > 1:  # they would include the tuning seed
+        raise ConfigError(f"{label}: a sweep needs simulation.replicas = 1", remedy="set that")
+    if config.method.name == "network":  # only it writes these files
+        off = {name: False for name in ("trace", "ledger") if f"runtime.{name}" not in keys}
+        runtime = msgspec.structs.replace(config.runtime, **off)
+        config = msgspec.structs.replace(config, runtime=runtime)
+    tables = msgspec.to_builtins(config)
+    files = sorted(_digest(file, file.stat().st_mtime_ns) for file in {*_files_named_in(tables)})
+    identity = json.dumps([VERSION, tables, files], sort_keys=True)
+    folder = f"runs/{hashlib.sha256(identity.encode()).hexdigest()[:16]}"
+    return Trial(label, replace(plan, config=config), folder, _input_warnings(caught))
+
+
+def _input_warnings(caught: Sequence[warnings.WarningMessage]) -> list[str]:
+    return [str(each.message) for each in caught if issubclass(each.category, InputWarning)]
+
+
+@cache
+def _digest(file: Path, modified_ns: int) -> str:
+    """Return the digest of a file. It is read again only after it was modified."""
+    with file.open("rb") as stream:
+        return hashlib.file_digest(stream, "sha256").hexdigest()
+
+
+def _files_named_in(value: Any) -> Iterator[Path]:
+    """Yield the files that a configuration names: graphs, data, and the user's code."""
+    if isinstance(value, dict | list | tuple):
+        for each in value.values() if isinstance(value, dict) else value:
+            yield from _files_named_in(each)
+    elif isinstance(value, str) and is_import_path(value):
+        name = value.rpartition(":")[0]
+        found = [Path(name)] if name.endswith(".py") else _module_files(name, [".", *sys.path])
+        yield from _with_local_imports([file.resolve() for file in found if os.path.isfile(file)])
+    elif isinstance(value, str) and os.path.isfile(value):
+        yield Path(value).resolve()
+
+
+def _module_files(name: str, folders: Sequence[str | Path]) -> list[Path]:
+    """Return the files in `folders` that may hold the module `name`. Nothing is imported."""
+    stem = name.strip(".").replace(".", "/")
+    files = [Path(folder, stem + end) for folder in folders for end in (".py", "/__init__.py")]
+    return [file.resolve() for file in files if stem and os.path.isfile(file)]
+
+
+def _with_local_imports(files: list[Path]) -> list[Path]:
+    """Add to `files` the modules that they import from their own folder or the sweep's."""
+    for file in files:  # the list grows
+        with suppress(SyntaxError, ValueError):  # the run will report it
+            for node in ast.walk(ast.parse(file.read_bytes())):
+                if isinstance(node, ast.Import | ast.ImportFrom):
+                    package = getattr(node, "module", None) or ""
+                    for name in (package, *(f"{package}.{each.name}" for each in node.names)):
+                        files += {*_module_files(name, [".", file.parent])} - {*files}
+    return files
+
+
+# in a process of the pool
+
+
+class _Started(BaseException):
+    """Ends a run that was only started to check it."""
+
+
+def check_trial(trial: Trial, out: Path) -> None:
+    """Start a run and drop it. This checks what needs torch: task, method and optimizer."""
+
+    def stop(statuses: list[Status]) -> None:
+        raise _Started
+
+    with suppress(_Started, RuntimeFault), warnings.catch_warnings(action="ignore"):
+        simulation.simulate(trial.plan.config, on_status=stop)
+
+
+def run_trial(trial: Trial, out: Path) -> None:
+    """Simulate a run from its start, and mark it as finished, also if it diverges."""
+    folder = out / trial.folder
+    if folder.exists():
+        shutil.rmtree(folder)
+    plan = replace(trial.plan, out=folder)
+    finished = Finished()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", InputWarning)
+        try:
+            monitor = nullcontext(lambda statuses: None)
+            summary = execution.run_plan(plan, simulation.simulate, lambda path: monitor).summary
+        except RuntimeFault as fault:
+            finished.fault = str(fault)
+        else:
+            if summary["interrupted"]:
+                raise KeyboardInterrupt
+            faults = [each["what"] for each in summary["faults"]]
+            finished = Finished(faults[0] if faults else "", summary["notices"])
+    finished.notices += _input_warnings(caught)
+    write_stored(folder / FINISHED, msgspec.to_builtins(finished))
