@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from decent import testing
 from decent.dynamics import Acid, Gossip
 from decent.observe.audit.balance import audit
+from decent.observe.audit.render import summarise
 from decent.schedule import Poisson, stream
 from decent.testing import Cluster, Limits, Network, StepClock, cluster
 from decent.topology import Link, Topology, family
@@ -154,6 +155,13 @@ def test_the_models_stay_together_and_the_ledgers_agree(code: str, dynamics: Any
     c = gossip(family("circulant", 8), 70, code, dynamics=dynamics, ledgers=ledgers).run(200)
     assert spread(c) < 1.5  # without exchanges it is 8
     assert audit(ledgers).findings == []
+
+
+def test_the_audit_counts_both_halves_of_each_exchange() -> None:
+    ledgers: dict[int, list[Entry]] = {}
+    c = gossip(family("ring", 2, rate=4), 70, ledgers=ledgers).run(200)
+    made = sum(piece.number for piece in exchanges(c.workers[0]).edges[1].model.pieces)
+    assert f"local steps, {2 * made} compressed updates" in summarise(audit(ledgers))
 
 
 def test_the_audit_finds_an_edge_whose_ends_have_added_different_vectors() -> None:

@@ -36,6 +36,7 @@ from decent.observe.audit.ledgers import (
     largest_magnitude,
 )
 from decent.worker.ledger.entries import Balance, Entry, Mean, Sums, Updates
+from decent.worker.ledger.ledger import UPDATES
 from decent.worker.ledger.probes import PROBES
 
 NORM = 1e-5
@@ -91,6 +92,7 @@ class AuditReport:
     gaps: list[int] = field(default_factory=list)  # workers that could not write for some time
     findings: list[Finding] = field(default_factory=list)
     unchecked: list[str] = field(default_factory=list)  # what could not be checked, and why
+    updates: int = 0  # compressed ones, which gossip in one bit and continuous means send
 
     @property
     def balanced(self) -> bool:
@@ -121,6 +123,7 @@ def audit(entries: Mapping[int, Iterable[Entry]], elsewhere: Collection[int] = (
     report.findings += _check_merges(ledgers)
     report.findings += _check_averaging_rounds(ledgers)
     report.findings += _check_updates(ledgers)
+    report.updates = _count_updates(ledgers)
     report.findings.sort(key=lambda finding: finding.s)
     if spaces:
         _check_sum_of_states(
@@ -248,6 +251,17 @@ def _check_averaging_rounds(ledgers: Ledgers) -> Iterator[Finding]:
         if len(each) == len(among) and not off <= bound:
             what = f"mean {number} over {len(among)} workers has changed the sum of their models"
             yield Finding(what, [*among], min(mean.s for mean in each.values()), off, bound)
+
+
+def _count_updates(ledgers: Ledgers) -> int:
+    """Count the updates in the ledgers. One that several workers have recorded counts once."""
+    numbers: dict[tuple[int, int], set[int]] = {}
+    for ledger in ledgers.values():
+        for entry in ledger.updates:
+            first = max(entry.first, entry.last - UPDATES)  # a damaged entry may claim any number
+            known = numbers.setdefault((entry.root, entry.origin), set())
+            known.update(range(first, entry.last + 1))
+    return sum(map(len, numbers.values()))
 
 
 def _check_updates(ledgers: Ledgers) -> Iterator[Finding]:

@@ -46,10 +46,12 @@ def summarise(report: AuditReport) -> str:
     """Return one line that says whether the run passed, with the main figures."""
     word = "passed" if report.balanced else "failed"
     exchanges = sum(edge.exchanges for edge in report.edges)
+    traffic = f"{format_count(exchanges, 'exchange')} on {format_count(len(report.edges), 'edge')}"
+    if report.updates and not report.edges:
+        traffic = format_count(report.updates, "compressed update")
     parts = [
         f"audit {word}: {format_count(len(report.known), 'worker')}, "
-        f"{format_count(report.steps, 'local step')}, "
-        f"{format_count(exchanges, 'exchange')} on {format_count(len(report.edges), 'edge')}"
+        f"{format_count(report.steps, 'local step')}, {traffic}"
     ]
     if report.combinations:
         sums = " and ".join(f"Σ({each})" for each in report.combinations)
