@@ -132,6 +132,7 @@ measurement(
     option("steps", 10, "Steps, each way."),
     workers(2),
     option("averaging", "all", "all: continuous means.", "all", "gossip"),
+    option("saves", False, "The script saves its model at the end."),
 )
 measurement(
     "simulate",

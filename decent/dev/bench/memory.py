@@ -22,13 +22,16 @@ from decent.errors import RuntimeFault
 
 BATCH_SIZE = 8
 POLL_S = 0.5
+TIMES = "times.json"
 
 
 def bench_memory(
-    params: int, steps: int, workers: int = 2, averaging: str = "all"
+    params: int, steps: int, workers: int = 2, averaging: str = "all", saves: bool = False
 ) -> dict[str, dict[str, float]]:
     """Return the megabytes for each worker: the median during the steps, and the peak."""
-    script = [SCRIPT.name, str(params), str(BATCH_SIZE), str(steps)]
+    script = [SCRIPT.name, str(params), str(BATCH_SIZE), str(steps), TIMES]
+    if saves:
+        script.append("model.pt")
     launch = ["-m", "decent", "launch", "-n", str(workers), "--averaging", averaging]
     return {"alone": _measure(script, 1), "decent": _measure([*launch, *script], workers)}
 
@@ -37,8 +40,8 @@ def _measure(arguments: list[str], workers: int) -> dict[str, float]:
     samples = {}
     with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryFile("w+") as log:
         shutil.copy(SCRIPT, folder)
-        file = Path(folder, "times.json")
-        command = [sys.executable, *arguments, file.name]
+        file = Path(folder, TIMES)
+        command = [sys.executable, *arguments]
         process = psutil.Popen(command, stdout=log, stderr=log, cwd=folder)
         while process.poll() is None:
             with suppress(psutil.Error):  # a process has just ended

@@ -1,6 +1,7 @@
-"""A training script that knows nothing of decent: `plain_script.py PARAMS BATCH STEPS FILE`.
+"""A script that knows nothing of decent: `plain_script.py PARAMS BATCH STEPS FILE [MODEL]`.
 
 It trains an MLP with about so many parameters, and writes its threads and its times to FILE.
+With MODEL, it saves the model there.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ WARM_UP = 3
 """steps that count as part of the start"""
 
 
-def train(params: int, batch_size: int, steps: int) -> list[float]:
+def train(params: int, batch_size: int, steps: int, model_file: str | None = None) -> list[float]:
     """Return the time at which the warm-up ended, and each of the `steps` after it."""
     torch.manual_seed(0)
     width = max(1, math.isqrt(params // LAYERS))
@@ -35,9 +36,13 @@ def train(params: int, batch_size: int, steps: int) -> list[float]:
         (model(x) - x).square().mean().backward()
         optimizer.step()
         ends_s.append(time.perf_counter())
+    if model_file:
+        torch.save(model.state_dict(), model_file)
     return ends_s[WARM_UP - 1 :]
 
 
 if __name__ == "__main__":
-    found = {"ends_s": train(*map(int, sys.argv[1:4])), "threads": torch.get_num_threads()}
+    params, batch_size, steps = map(int, sys.argv[1:4])
+    ends_s = train(params, batch_size, steps, *sys.argv[5:6])
+    found = {"ends_s": ends_s, "threads": torch.get_num_threads()}
     Path(sys.argv[4]).write_text(json.dumps(found))
