@@ -272,6 +272,15 @@ class Worker:
         for start in range(0, vector.size, SLICE):
             yield start, vector[start : start + SLICE]
 
+    def write_common_model(self, memory: Array) -> None:
+        """Put the workers' common model into `memory`, where it stays. It is not spare any more."""
+        self.reductions.spare = None
+        if self.meetings.result is memory:
+            return
+        self.reductions.vacate(memory, keeps_result=True)
+        for start, values in self.common_pieces():
+            memory[start : start + values.size] = values
+
     def _weight_factor(self) -> float:
         """Return how much this worker's model counts for its speed, or its part of the batch."""
         factor = self.run_progress.batch_share if self._has_means else 1.0

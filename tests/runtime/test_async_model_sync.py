@@ -298,3 +298,29 @@ def test_free_memory_of_the_device_lets_more_values_go_in_a_step(
             sync.synchronise_next()
     assert shared.copied.min() == 21 - interval
     assert shared.copy_delay == interval
+
+
+@pytest.mark.parametrize("kind", [ModelSync, synchronised], ids=["CPU", "device"])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_model_gets_its_own_changes_back_after_a_pause(kind: Any, dtype: torch.dtype) -> None:
+    model = mixed(dtype, dtype)
+    shared = SharedState(1, 26, "float32", chunk=8)
+    sync = kind(inspect_model(model) if kind is ModelSync else model, shared)
+    expected = shared.state[0].copy()
+    mix_sparsely(shared, 3, 0.001)
+    sync.pause()
+    shared.base[:] = np.linspace(0.5, 0.7, 26)
+    common = torch.from_numpy(shared.base.copy()).to(dtype).float().numpy()
+    mix_sparsely(shared, 12, 0.5)
+    sync.load_base()
+    sync.sync()
+    np.testing.assert_array_equal(to_vector(model), common)
+
+    with torch.no_grad():
+        for each in model.parameters():
+            each -= 0.25
+    sync.resume()
+    expected[[3, 12]] += 0.001, 0.5
+    np.testing.assert_allclose(shared.state[0], expected - 0.25, atol=1e-6)
+    rounded = torch.from_numpy(shared.state[0]).to(dtype).float().numpy()
+    np.testing.assert_array_equal(to_vector(model), rounded)

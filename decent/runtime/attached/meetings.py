@@ -16,9 +16,8 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
-from decent.model.modules import unfrozen
 from decent.runtime.attached.model import ParameterSample, ScriptModel
-from decent.runtime.training_process.session import PeerSession, Vector
+from decent.runtime.training_process.session import PeerSession
 from decent.worker import Limits
 from decent.worker.continuous.sender import end_s
 
@@ -58,14 +57,14 @@ class ModelSyncPoints:
         self._saved_at = -RARE_STEPS
         self._is_flushed = False  # after this step
         self._has_waited = False
-        self._rest: Vector | None = None  # while the model is the common one
+        self._has_common_model = False
         self._anchors: list[tuple[dict[str, Any], Tensor]] = []
         self._values = ParameterSample(self._learnable)
 
     @property
     def has_common_model(self) -> bool:
         """True while the model holds the workers' common parameters, until the next step."""
-        return self._rest is not None
+        return self._has_common_model
 
     @property
     def has_missed_mean(self) -> bool:
@@ -84,11 +83,11 @@ class ModelSyncPoints:
 
     def before_step(self) -> None:
         """Restore the local changes that were set aside when the common model was loaded."""
-        if self._rest is not None:
-            self._session.restore_own_changes(self._rest)
+        # A further optimizer's step is not counted, so the script may need the same mean after it.
+        self._session.restore_own_changes(keeps_mean=len(self._optimizers) > 1)
         for state, anchor in self._anchors:
             state["z"] = anchor
-        self._rest = None
+        self._has_common_model = False
         self._anchors = []
 
     def after_step(self, step: int) -> None:
@@ -135,8 +134,8 @@ class ModelSyncPoints:
             self._has_waited = False  # a test or a save may follow, and gets overtime
             self._spent_s += time.perf_counter() - start_s - excused_s
             return
-        with unfrozen(self._learnable):
-            self._rest = self._session.take_common_model()
+        self._session.take_common_model()
+        self._has_common_model = True
         self._anchors = pin_schedule_free_weights(self._optimizers)
         self._spent_s += time.perf_counter() - start_s - excused_s
 

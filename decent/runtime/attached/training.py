@@ -465,11 +465,17 @@ class ScriptTraining:
         has_own_model = self._meetings is None or self._meetings.has_missed_mean
         if self._is_saved and has_own_model and self.gossip.peer_session is not None:
             self.gossip.warn(SAVED_BEFORE)
-        if self._meetings is not None:
+        views: dict[int, Tensor] = {}
+        if self._meetings is not None and self.gossip.peer_session is not None:
             self.division.exchange(at_once=True)
             self._meetings.end()
+            views = self.gossip.peer_session.shared_parameters()
         for parameter, (dtype, device) in zip(learnable, kinds, strict=True):
-            parameter.data = parameter.data.to(device, dtype, copy=True)
+            view = views.get(id(parameter))
+            if view is not None and (view.dtype, view.device) == (dtype, device):
+                parameter.data = view  # the model only follows the vector, so it needs no copy
+            else:
+                parameter.data = parameter.data.to(device, dtype, copy=True)
         self._merge()
         for parameter, values in zip(learnable, own, strict=True):
             parameter.data = values

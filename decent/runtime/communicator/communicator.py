@@ -14,7 +14,10 @@ Messages are dictionaries. The training process sends {do: …}:
     peers     send their progress
     finish    ask all workers to end their training now
     meet      take the mean of all models after the present step (see `worker.means.meetings`)
-    common    send the common model: that of continuous means, or that mean
+    lend      training does not need the shared `base`, so a meeting or the merge may use it
+    hold      put the common model into `base`: that of continuous means, or that mean
+    reclaim   keeps_result: stop using `base`, because training goes on
+    common    send the common model
     flush     within_s: send the peers what they lack of the steps so far
     drop      give up what they still lack
     leave     within_s: exchange once more with each neighbour, because the worker leaves
@@ -28,6 +31,8 @@ The communicator sends:
     merged    round; among: the workers in the mean; weight: of this one; vector
     cut       the checkpoint's span, or None if none was taken
     common    a piece of its values, from `start` on
+    held      `base` has the common model
+    reclaimed the worker does not use `base` any more
     left      the neighbours with which the last exchange is complete
     stats     counters, at the end
     error     the error's type, and its text
@@ -241,6 +246,13 @@ class Communicator:
                 self.worker.run_progress.finish = True
             elif message["do"] == "common":
                 self.worker.deferred.run("common", self._send_common_model, self.now())
+            elif message["do"] == "lend":
+                self.worker.reductions.spare = self.shared.base
+            elif message["do"] == "hold":
+                self.worker.deferred.run("hold", self._hold_common_model, self.now())
+            elif message["do"] == "reclaim":
+                self.worker.reductions.vacate(self.shared.base, message["keeps_result"])
+                self._send_to_training(reclaimed=True)
             elif message["do"] == "meet":
                 self._note_new_steps()
                 self.worker.meet(self.now())
@@ -290,6 +302,10 @@ class Communicator:
     def _send_common_model(self) -> None:
         for start, values in self.worker.common_pieces():
             self._send_to_training(common=values.data, start=start)
+
+    def _hold_common_model(self) -> None:
+        self.worker.write_common_model(self.shared.base)
+        self._send_to_training(held=True)
 
     def _checkpoint(self) -> None:
         """Take a checkpoint. Training waits between two steps, but only for the copy in memory."""

@@ -9,6 +9,8 @@ They are kept by chunk, in one of three forms:
               sparse changes need no copy of the model
     coded     it has the dense updates that were added, which are far smaller than the values too.
               Training adds them to its model in a compiled loop
+
+While training makes no steps, `base` holds a mean over all workers (see `ModelSync.pause`).
 """
 
 from __future__ import annotations
@@ -69,6 +71,11 @@ class EarlierValues:
     def set_storage_mode(self, form: int) -> None:
         """Choose how old values are stored: as WHOLE chunks, LISTED, also CODED, or NOTHING."""
         self._form[0] = form
+
+    def mark_all_whole(self) -> None:
+        """Count all chunks as changed and stored whole, so that no change writes to `base`."""
+        self._changed[:] = MIXED
+        self._lengths[:] = 0
 
     @property
     def sparse_chunk_mask(self) -> Array:

@@ -146,7 +146,7 @@ class AsyncModelSync(ModelSync):
         """the numbers of those that the script has written since they were sent"""
         self._error: Exception | None = None
         self._throttled = True
-        self._reset_buckets()
+        self._reset_buckets(self._vector)
         self._threaded = thread
         if thread:
             threading.Thread(target=self._synchronise_in_thread, daemon=True).start()
@@ -160,13 +160,12 @@ class AsyncModelSync(ModelSync):
     def copied_step(self) -> int:
         return min(bucket.copied_step for bucket in self._buckets)
 
-    def _copy_to_model(self) -> None:
+    def _load(self, vector: Vector) -> None:
         for bucket in self._buckets:
-            bucket.memory.copy_(torch.from_numpy(self._vector[bucket.span]))
+            bucket.memory.copy_(torch.from_numpy(vector[bucket.span]))
             self._access(bucket.numbers, SET, self._bucket_to_device(bucket))
             self._copies.wait()
-        self._shared.changed[:] = 0
-        self._reset_buckets()
+        self._reset_buckets(vector)
 
     def start_one_way_sync(self) -> None:
         self._wait_for_buckets()  # the thread needs the earlier values
@@ -176,11 +175,11 @@ class AsyncModelSync(ModelSync):
         super().close()
         self._sent.put(None)
 
-    def _reset_buckets(self) -> None:
-        """Mark all buckets as idle, when the model equals the vector except for rounding."""
+    def _reset_buckets(self, vector: Vector) -> None:
+        """Mark all buckets as idle, when the model equals `vector` except for rounding."""
         self._waiting.clear()
         for bucket in self._buckets:
-            x = torch.from_numpy(self._vector[bucket.span])
+            x = torch.from_numpy(vector[bucket.span])
             self._set_correction(bucket, x, x.to(self._dtype(bucket)))
             self._waiting.append(bucket)
             bucket.has_news = False

@@ -22,6 +22,9 @@ The first half is done right after the optimizers' steps if possible, and the se
 `gossip.step()`. So what the script does in between, such as clamping or masking, has the last word
 both in the model and in what peers see.
 
+While a script tests or saves the workers' common model, both v and b are that model, and x stays
+this worker's own. So the same formula gives the script its own model back, without a further copy.
+
 `async_model_sync` has the same for a model on a GPU, in parallel to training.
 """
 
@@ -135,6 +138,8 @@ class ModelSync:
         self._closed = False
         self._follows = False
         """whether training is over, and the model only takes the vector's values"""
+        self.is_paused = False
+        """whether the vector has all changes of the model, and `base` is used for a mean"""
         self.model_changed = False
         """whether a synchronisation has found that the script had changed the parameters"""
         self._corrected = False
@@ -192,7 +197,7 @@ class ModelSync:
 
     def after_optimizer(self, is_last: bool) -> None:
         """Record an optimizer step; after the last optimizer's, apply the peers' updates."""
-        is_needed = is_last and not self._is_one_pass
+        is_needed = is_last and not (self._is_one_pass or self.is_paused)
         if is_needed and not self._closed and os.getpid() == self._pid:
             self._apply_peer_changes()
         if self._writes is not None:
@@ -241,9 +246,36 @@ class ModelSync:
         if self._follows:
             with self._lock(slice(0, 0)):
                 self.copy_to_model()
-            return
+        elif not self.is_paused:
+            with self.changing_model():
+                self._sync()
+
+    def pause(self) -> None:
+        """Hand all changes of the model to the vector, and leave `base` to the communicator.
+
+        Nothing is synchronised until `resume`, which needs a call of `load_base` before it.
+        """
+        if not self.is_paused:
+            self._sync_apart_from_steps()
+            self.is_paused = True
+            with self._lock(slice(0, 0)):
+                self._shared.earlier.mark_all_whole()
+
+    def load_base(self) -> None:
+        """Overwrite the model's parameters with `base`, during a pause."""
         with self.changing_model():
-            self._sync()
+            self._load(self._shared.base)
+
+    def resume(self) -> None:
+        """Give the model the vector's values, plus what the script wrote since `load_base`."""
+        self.is_paused = False
+        self._sync_apart_from_steps()
+
+    def _sync_apart_from_steps(self) -> None:
+        """Synchronise completely, without using up the time that steps have for it."""
+        next_s = self._next_s
+        self.sync()
+        self._next_s = next_s
 
     def start_one_way_sync(self) -> None:
         """Switch to one-way synchronisation, from the shared vector to the model.
@@ -252,6 +284,7 @@ class ModelSync:
         need not keep earlier values.
         """
         self._follows = True
+        self.is_paused = False
         self._shared.earlier.set_storage_mode(NOTHING)
 
     def copy_to_model(self) -> None:
@@ -270,11 +303,15 @@ class ModelSync:
     def close(self) -> None:
         """Stop synchronising the model: later calls of `step` and `sync` do nothing."""
         self._closed = True
+        self.is_paused = False
 
     def _copy_to_model(self) -> None:
-        for parameter, x in self._parameters_with_values():
-            parameter.data.copy_(x.view(parameter.shape))
+        self._load(self._vector)
         self._shared.changed[:] = 0
+
+    def _load(self, vector: Vector) -> None:
+        for parameter, values in zip(self._ordered, self.layout.parts(vector), strict=True):
+            parameter.data.copy_(torch.from_numpy(values).view(parameter.shape))
 
     def _apply_peer_changes(self) -> None:
         if self._every_step:

@@ -273,6 +273,8 @@ class PeerSession(Session):
         self._is_finishing = False
         self._has_asked = False
         """whether an answer about the neighbours is under way"""
+        self._has_common_model = False
+        """whether `take_common_model` has replaced this worker's own model"""
         self._rounds = 0
         """the number of means that were requested"""
         self._merged = set[int]()
@@ -428,6 +430,7 @@ class PeerSession(Session):
         )
 
     def step(self, thorough: bool) -> None:
+        self.restore_own_changes()
         self._model_sync.step(thorough)
         self._hooks.count_step()
         wakes = self._shared.count_step(self._now_s())
@@ -468,7 +471,7 @@ class PeerSession(Session):
     def merge(self, weight: float, keep_own: Callable[[], None]) -> list[int]:
         self._hooks.check_trained()
         if not self._spec.record:  # a replay repeats each synchronisation
-            self._model_sync.start_one_way_sync()
+            self._start_one_way_sync()
         self._request_mean(None, weight, show=True)
         # until it is fixed, peers that still trained have changed the vector
         self._communicator.wait_for("fixed")
@@ -476,8 +479,8 @@ class PeerSession(Session):
         vector = self._shared.state[0]
         layout = self._model_sync.layout
         own = vector.copy() if has_adapters(layout) else vector
+        keep_own()  # the model may be a view of the vector, which the result replaces
         self._communicator.send(do="taken")
-        keep_own()
         answer = self._communicator.wait_for("merged")
         among: list[int] = answer["among"]
         weight = answer["weight"]
@@ -514,6 +517,8 @@ class PeerSession(Session):
 
     def meet(self) -> None:
         """Start to compute the mean of all models after the present step (see `Worker.meet`)."""
+        self._model_sync.pause()
+        self._communicator.send(do="lend")
         self._communicator.send(do="meet")
 
     def flush(self, within_s: float, overtime_s: float = 0.0) -> None:
@@ -538,33 +543,51 @@ class PeerSession(Session):
         """The current step if the common model has all steps (see `Worker.synchronised_step`)."""
         return self._shared.met_step
 
-    def take_common_model(self) -> Vector:
-        """Load the common parameters. Return the local difference, for `restore_own_changes`."""
-        common = self._read_common_model()
-        rest = to_vector(self._model)
-        rest -= common
-        with self._model_sync.changing_model():
-            load_vector(self._model, common)
-        return rest
+    def take_common_model(self) -> None:
+        """Load the common parameters, until `restore_own_changes`."""
+        self._model_sync.pause()
+        self._communicator.send(do="hold")
+        self._communicator.wait_for("held")
+        self._model_sync.load_base()
+        self._has_common_model = True
 
-    def restore_own_changes(self, rest: Vector) -> None:
-        """Add this worker's own changes to the model again."""
-        views = self._model_sync.layout.views(torch.from_numpy(rest))
-        with self._model_sync.changing_model():
-            for parameter, view in zip(self._model_sync.parameters.values(), views, strict=True):
-                parameter.data.add_(view.to(parameter.device))
+    def restore_own_changes(self, keeps_mean: bool = False) -> None:
+        """Add this worker's own changes to the model again, if they were set aside.
+
+        With `keeps_mean`, the result of `meet` can be taken again until the next step is counted.
+        """
+        if not self._model_sync.is_paused:
+            return
+        if not self._has_common_model:  # the wait for it was interrupted
+            self.take_common_model()
+        self._communicator.send(do="reclaim", keeps_result=keeps_mean)
+        self._communicator.wait_for("reclaimed")
+        self._has_common_model = False
+        self._model_sync.resume()
+
+    def shared_parameters(self) -> dict[int, torch.Tensor]:
+        """Return each parameter's part of the shared vector, by the parameter's `id`."""
+        layout = self._model_sync.layout
+        parameters = self._model_sync.parameters.values()
+        parts = zip(parameters, layout.parts(self._shared.state[0]), layout.shapes, strict=True)
+        return {id(each): torch.from_numpy(part).view(shape) for each, part, shape in parts}
 
     def end_without_model(self, drops_rest: bool) -> None:
         """Stop copying the model to the shared vector, because the script may have replaced it.
 
         With `drops_rest`, also discard the changes that were not sent yet.
         """
-        self._model_sync.start_one_way_sync()
+        self._start_one_way_sync()
         if drops_rest and self._is_continuous:
             self._communicator.send(do="drop")
 
+    def _start_one_way_sync(self) -> None:
+        """Let the model only follow the vector. The merge gets the memory of earlier values."""
+        self._model_sync.start_one_way_sync()
+        self._communicator.send(do="lend")
+
     def _read_common_model(self) -> Vector:
-        """Return the common model of continuous means, or the result of `meet`."""
+        """Return the common model of continuous means."""
         self._communicator.send(do="common")
         common: Vector = np.empty_like(self._shared.state[0])
         filled = 0
@@ -592,6 +615,7 @@ class PeerSession(Session):
         return anchor
 
     def leave(self, within_s: float) -> list[int]:
+        self.restore_own_changes()
         self._model_sync.sync()
         self._communicator.send(do="leave", within_s=within_s)
         reached: list[int] = self._communicator.wait_for("left", within_s + ANSWER_S)["left"]

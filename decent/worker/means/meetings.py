@@ -49,9 +49,14 @@ class Meetings(AllReduceRounds):
         return bool(self._awaited)
 
     @property
+    def present(self) -> TreeAllReduce | None:
+        """The meeting of this worker's present step, if there is one."""
+        return self.get(FIRST_MEETING + self.progress.step)
+
+    @property
     def result(self) -> Array | None:
         """The mean of all models, if there is one for this worker's present step."""
-        meeting = self.get(FIRST_MEETING + self.progress.step)
+        meeting = self.present
         return None if meeting is None or meeting.has_zero_total_weight else meeting.result
 
     @property
@@ -96,7 +101,7 @@ class Meetings(AllReduceRounds):
         meeting = self.get(round)
         has_result = meeting is not None and meeting.result is not None
         if not has_result and (isinstance(message, m.Close) or self.context.me in message.dead):
-            self._give_up(round)
+            self.forget(round)
         elif meeting is not None:
             super().receive(message, payload)
         elif round in self._ended:
@@ -106,7 +111,8 @@ class Meetings(AllReduceRounds):
             self._awaited.setdefault(round, self.context.now_s + patience_s)
             super().receive(message, payload)
 
-    def _give_up(self, round: int) -> None:
+    def forget(self, round: int) -> None:
+        """Drop a meeting with its result. Peers that ask about it are told that it is closed."""
         self._awaited.pop(round, None)
         if self.pop(round, None) is not None:
             self._ended.add(round)

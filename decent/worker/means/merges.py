@@ -4,10 +4,9 @@ the run, of which there are two kinds: `PeriodicAveraging` and `ContinuousMeans`
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
-from decent.worker.means.encoding import Encoding
 from decent.worker.means.meetings import Meetings
 from decent.worker.means.missed_peers import ANSWER, QUESTION, MissedPeers
 from decent.worker.means.reduction import TreeAllReduce
@@ -66,6 +65,8 @@ class FinalAllReduces(AllReduceRounds):
     meetings: Meetings
     prepare: Callable[[TreeAllReduce], None]
     """is called once for the final merge, when all other averaging has finished"""
+    spare: Array | None = None
+    """memory of the model's size that the driver lends to a meeting or to the final merge"""
 
     def __post_init__(self) -> None:
         self._missed = MissedPeers(self.context, self.topology, self.peers)
@@ -109,6 +110,7 @@ class FinalAllReduces(AllReduceRounds):
         """
         self.means.poll()
         self.meetings.poll(exchanging or self.means.open)
+        self._use_spare()
         if self._missed.undecided:
             self._resolve_suspected_peers()
         if not self or exchanging or self._is_averaging or self._missed.undecided:
@@ -128,7 +130,31 @@ class FinalAllReduces(AllReduceRounds):
         result = self.meetings.result
         if result is not None and merge.vector is not result:
             merge.vector = result
-            merge.encoding = Encoding(reference=result, is_result=True)
+            merge.encoding = replace(merge.encoding, reference=result, is_result=True)
+
+    def _use_spare(self) -> None:
+        """Give the spare memory to the meeting of the present step, or else to the final merge."""
+        spare = self.spare
+        merge = self.get(0)
+        if merge is not None and (merge.vector is spare or merge.result is not None):
+            return
+        user = self.meetings.present or merge
+        if spare is not None and user is not None and not user.uses(spare):
+            self.vacate(spare, keeps_result=True)
+            user.move_to(spare)
+
+    def vacate(self, memory: Array, keeps_result: bool) -> None:
+        """Move all means out of `memory`, which was the `spare` one.
+
+        A closed meeting, which no peer needs any more, is dropped unless the worker `keeps_result`.
+        """
+        for reduction in [*self.meetings.values(), *self.values()]:
+            if not reduction.uses(memory):
+                continue
+            if reduction.round in self.meetings and reduction.closed and not keeps_result:
+                self.meetings.forget(reduction.round)
+            else:
+                reduction.move_to(None)
 
     def next_s(self, exchanging: bool = False) -> float:
         """Return the time at which `poll` has to be called next."""

@@ -151,8 +151,15 @@ class TreeAllReduce:
         self.me = self.context.me
         self.limits = self.context.limits
         self.chunks = -(-self.vector.size // self.limits.chunk)
-        self._values = np.empty_like(self.vector)  # first sums, then means
+        self._memory: Array | None = None
         self._use_tree(self.dead)
+
+    @property
+    def _values(self) -> Array:
+        """First the sums, then the means. Their memory is allocated when it is first needed."""
+        if self._memory is None:
+            self._memory = np.empty_like(self.vector)
+        return self._memory
 
     def _use_tree(self, dead: tuple[int, ...]) -> None:
         """Restart the all-reduce on spanning trees without the workers `dead`."""
@@ -263,10 +270,30 @@ class TreeAllReduce:
         self._use_tree(tuple(sorted(excluded)))
         return True
 
+    def uses(self, memory: Array) -> bool:
+        """Return whether the sums and means are kept in `memory`."""
+        return self._memory is memory
+
+    def move_to(self, memory: Array | None) -> None:
+        """Keep the sums and means in `memory` from now on; with None, in memory of their own.
+
+        Only chunks in use are copied. The system provides no pages for the others.
+        """
+        former = self._memory
+        self._memory = memory
+        if former is None:
+            return
+        for chunk in sorted({*self._missing, *self._averaged, *self._have}):
+            span = self._chunk_span(chunk)
+            self._values[span] = former[span]
+            self.context.keep_alive()
+        if self.result is not None:
+            self.result = self._values
+
     def free(self) -> None:
         """Release the memory, when the merge is closed and the result has been used."""
         empty = np.empty(0, self.vector.dtype)
-        self._values = empty
+        self._memory = empty
         self.vector = empty
         self.result = empty
         self.encoding = Encoding()
@@ -471,7 +498,7 @@ class TreeAllReduce:
         for child in self.children:
             self._send(child, m.Begin, reference=reference, verdict=self._outlier_verdict_to_send)
         if self._agreed and self.encoding.is_result:
-            self._values = self.vector
+            self._memory = self.vector
             self.total = 1.0
             self._have.update(range(self.chunks))
             self._on_complete()
