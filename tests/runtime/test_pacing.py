@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from worker.common import examples
 
 from decent.runtime.shared import pacing
-from decent.runtime.shared.pacing import LEAD, ORDINARY_S, PAUSE_S, Pacer
+from decent.runtime.shared.pacing import LEAD, ORDINARY_S, PAUSE_S, TIMED_STEPS, Pacer
 from decent.runtime.shared.shared_state import NEVER, PRIVATE, SharedState
 
 SHORT_S = 0.0004
@@ -85,6 +85,43 @@ def test_the_last_steps_are_made_together(monkeypatch: pytest.MonkeyPatch) -> No
     machine.train(1000)
     assert max(machine.leads[500:800]) == LEAD
     assert max(machine.leads[-10:]) == 0
+
+
+def test_short_steps_are_paced_while_most_of_them_wait_for_a_core(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    machine = Machine(monkeypatch)
+    for _ in range(100):
+        machine.train(1)
+        machine.train(9, 1.25 * ORDINARY_S)
+    machine.shared.wake_step = 0
+    machine.train(1)
+    assert machine.waits_s[-1] == pytest.approx(PAUSE_S, rel=0.01)
+
+
+def test_a_neighbour_is_awaited_while_load_slows_down_all_its_steps(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    loaded = Machine(monkeypatch)
+    loaded.train(800)
+    loaded.train(200, 3 * SHORT_S)
+    machine = Machine(monkeypatch, has_core=lambda now_s: False)
+    machine.neighbour.publish(0, 0.0, loaded.shared.pace.shortest_s)
+    machine.train(LEAD + 1)
+    assert machine.waits_s[-1] == pytest.approx(PAUSE_S, rel=0.02)
+
+
+def test_steps_that_have_become_ordinary_do_not_wait_despite_rare_short_ones(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    machine = Machine(monkeypatch)
+    machine.train(1000)
+    machine.train(TIMED_STEPS, 1.01 * ORDINARY_S)
+    machine.shared.wake_step = 0
+    for _ in range(20):
+        machine.train(1)
+        machine.train(39, 1.01 * ORDINARY_S)
+    assert sum(machine.waits_s) == 0
 
 
 def test_ordinary_steps_never_wait(monkeypatch: pytest.MonkeyPatch) -> None:

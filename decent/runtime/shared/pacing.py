@@ -12,6 +12,9 @@ A short step therefore waits while it is more than `LEAD` steps ahead of
 
 After a step that gives the communicator work, the next `LEAD` take as long as an exchange on this
 machine. No wait depends on a link, and none is longer than `PAUSE_S`.
+
+Whether steps are short, and whether a neighbour is as fast, must not depend on the load either. On
+busy cores most steps include a wait for a core, so only the quickest ones show a worker's speed.
 """
 
 from __future__ import annotations
@@ -23,7 +26,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from statistics import median_low
 
 from decent.runtime.shared.communicator_process import CommunicatorSpec
 from decent.runtime.shared.endpoints import Endpoints
@@ -37,13 +39,15 @@ LEAD = 8
 CLOSING_STEPS = 16
 """before the end, the lead over a neighbour shrinks by one in so many steps"""
 ORDINARY_S = 0.02
-"""a worker whose steps usually take so long never waits"""
+"""a worker whose quick steps take so long never waits"""
 PAUSE_S = 0.5
 """a neighbour is not awaited if it has made no step for so long, or lacks steps that take longer"""
 SLOWER = 1.5
-"""nor if its shortest step takes so many times as long as this worker's"""
-TIMED_STEPS = 32
-"""the latest steps. The shortest of them shows the speed of a worker that has a core"""
+"""nor if even its shortest step takes so many times as long as this worker's quick steps"""
+TIMED_STEPS = 256
+"""the latest steps, which show a worker's speed. Load can slow down a hundred in a row"""
+QUICK_SHARE = 0.05
+"""the fraction of them that count as quick. A rare short step, such as a small batch, is ignored"""
 POLL_S = 0.0005
 FIND_S = 5.0
 """between two searches for the neighbours' memory, which changes if they restart"""
@@ -73,6 +77,7 @@ class Pacer:
         self._neighbours: Sequence[Pace] = ()
         self._find_at_s = -math.inf
         self._durations_s: deque[float] = deque(maxlen=TIMED_STEPS)
+        self._quick_s = math.inf  # the longest of the quick steps
         self._first_s = math.inf  # when the first step ended
         self._began_s: float | None = None  # of the running step; the first one is not timed
         self._exchange_step = -math.inf  # the latest that gave the communicator work
@@ -95,11 +100,12 @@ class Pacer:
         self._first_s = min(self._first_s, now_s)
         if self._began_s is not None:
             self._durations_s.append(now_s - self._began_s)
+            self._quick_s = sorted(self._durations_s)[int(QUICK_SHARE * len(self._durations_s))]
         self._shared.pace.publish(steps, now_s, min(self._durations_s, default=0.0))
         if now_s >= self._find_at_s:
             self._find_at_s = now_s + FIND_S
             self._neighbours = self._find_neighbours()
-        if self._durations_s and median_low(self._durations_s) < ORDINARY_S:
+        if self._quick_s < ORDINARY_S:
             self._wait(steps, now_s)
         self._began_s = time.perf_counter()
         if has_woken:
@@ -126,7 +132,7 @@ class Pacer:
     def _can_catch_up(self, neighbour: Pace, lead: int, now_s: float) -> bool:
         """Return whether a neighbour needs nothing but the processor to make up for `lead`."""
         step_s = self._shared.pace.shortest_s
-        is_as_fast = neighbour.shortest_s <= SLOWER * step_s
+        is_as_fast = neighbour.shortest_s <= SLOWER * self._quick_s
         pause_s = now_s - max(neighbour.stepped_s, self._first_s)
         return is_as_fast and max(pause_s, lead * step_s) <= PAUSE_S and is_running(neighbour.pid)
 
