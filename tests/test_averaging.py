@@ -373,7 +373,8 @@ def test_a_named_method_refuses_keys_that_contradict_it(name: str) -> None:
         "schedule=window schedule.base=everyone",
         "averaging=pairs exchange.clip=2",
         "averaging=pairs dynamics=dadao",
-        "averaging=pairs method=dpsgd",
+        "averaging=gossip method=dpsgd",
+        "averaging=pairs method=ideal",
     ],
 )
 def test_the_codec_sign_is_only_for_gossip(words: str) -> None:

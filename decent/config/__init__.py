@@ -332,9 +332,8 @@ class Config(Strict, frozen=True):
             raise ConfigError(message, remedy="set steps = 1000", key="steps", value=0)
         if self.exchange.bandwidth is not None:
             numbers.parse_rate("exchange.bandwidth", self.exchange.bandwidth)
-        sends_messages = self.method.name == "network"
         limits_messages = self.exchange.codec != "exact" or self.exchange.bandwidth is not None
-        if limits_messages and not sends_messages:
+        if limits_messages and self.method.name == "ideal":
             raise ConfigError(
                 f"method = {self.method.name!r} sends no messages, so exchange.codec and "
                 "exchange.bandwidth have no effect",

@@ -156,6 +156,10 @@ def fill_in_defaults(
     """
     defaulted = {*defaulted} & keys.keys()
     keys = dict(keys)
+    if keys.get("exchange.codec") == "sign" and method not in ("network", "ideal"):
+        del keys["exchange.codec"]  # for a round-based method, it is a codec like any other
+        keys, defaulted = fill_in_defaults(keys, defaulted, workers, method)
+        return keys | {"exchange.codec": "sign"}, defaulted - {"exchange.codec"}
     if named := named_averaging(keys):
         keys["averaging"] = named
     if keys.get("exchange.codec", "sign" if named == "gossip" else None) == "sign":
@@ -173,7 +177,7 @@ def fill_in_defaults(
     is_named = keys.get("schedule.name") == "continuous"
     if averaging == "all" and (is_named or _fits_continuous(keys, workers, method)):
         defaults = CONTINUOUS | {"topology.name": "complete"}
-    if method != "network":  # there are no messages to encode
+    if method != "network":
         defaults["exchange.codec"] = "exact"
 
     is_chosen = averaging in METHODS or ("averaging" in keys and "averaging" not in defaulted)
@@ -368,8 +372,8 @@ def _check_sign(keys: Keys, method: str) -> None:
     """Raise ConfigError for a setting that gossip in one bit, the codec "sign", cannot have."""
     if method != "network":
         raise ConfigError(
-            f"gossip in one bit encodes messages, but method = {method!r} sends none",
-            remedy='use method = "network", or averaging = "pairs" without a codec',
+            f"gossip in one bit has its own protocol, which method = {method!r} does not run",
+            remedy='use method = "network", or averaging = "pairs"',
             key="method.name",
             value=method,
         )

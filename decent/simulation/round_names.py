@@ -15,9 +15,9 @@ ROUNDS = "rounds"
 """the name of the schedule of these methods"""
 WITH_MEANS = ("all_reduce", "local_sgd", "diloco", "gossip_pga")
 """methods that take means over all workers"""
-WITHOUT_GRAPH = ("all_reduce", "local_sgd", "diloco", "noloco")
+WITHOUT_GRAPH = ("all_reduce", "local_sgd", "diloco", "noloco", "epidemic")
 """methods in which any worker may meet any other"""
-ON_TOPOLOGY = ("gossip", "msda", "adom", "continuized")
+ON_TOPOLOGY = ("gossip", "msda", "adom", "continuized", "relay", "choco")
 """methods that use the edges of the topology; all others mix as `method.rounds` says"""
 
 

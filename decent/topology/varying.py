@@ -93,10 +93,14 @@ class Varying:
         return pairs
 
 
+class Static(Varying):
+    """A topology that has the same edges in every round."""
+
+
 def static(topology: Topology) -> Varying:
     """Return a topology that has all edges of `topology` whose rate is not 0 in every round."""
     active = as_pairs(topology.edges)[np.asarray(topology.rates) > 0]
-    return Varying(topology.n, topology.family, lambda k: active)
+    return Static(topology.n, topology.family, lambda k: active)
 
 
 def sequence(n: int, edge_sets: Sequence[Edges]) -> Varying:

@@ -3,8 +3,8 @@
     curve = follow(get("dpsgd"), problem, gradients=1000)
 
 A `Problem` is f_1 … f_n on a graph, a `Method` yields a `Round` after each round, and `follow` runs
-it and returns a `Curve`. Costs are in the same units for all methods. The methods in `steps` take
-local steps, those in `convex` have step sizes from theory; the docstring of each names its paper.
+it and returns a `Curve`. Costs are in the same units for all methods. The methods in `convex`
+have step sizes from theory, and the others take local steps. The docstring of each names its paper.
 """
 
 from __future__ import annotations
@@ -14,8 +14,14 @@ from typing import Any
 
 from decent.errors import ConfigError
 from decent.inputs import finder
+from decent.simulation.rounds.choco import Choco
 from decent.simulation.rounds.convex import ADOM, MSDA, Continuized, GradientTracking
+from decent.simulation.rounds.encoding import top_k
+from decent.simulation.rounds.epidemic import Epidemic
 from decent.simulation.rounds.problem import Curve, Method, Problem, Round, follow
+from decent.simulation.rounds.push_sum import SGP
+from decent.simulation.rounds.quasi_global import QuasiGlobalMomentum
+from decent.simulation.rounds.relay import RelaySGD
 from decent.simulation.rounds.steps import (
     DPSGD,
     AllReduce,
@@ -45,6 +51,7 @@ __all__ = [
     "Round",
     "follow",
     "get",
+    "top_k",
 ]
 
 METHODS: dict[str, Callable[..., Method]] = {
@@ -57,6 +64,11 @@ METHODS: dict[str, Callable[..., Method]] = {
         LocalSGD,
         DiLoCo,
         NoLoCo,
+        Choco,
+        SGP,
+        QuasiGlobalMomentum,
+        Epidemic,
+        RelaySGD,
         GradientTracking,
         MSDA,
         ADOM,

@@ -8,7 +8,7 @@ workers' parameters are the primal points x_i = ∇f_i*(y_i).
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import count
 from typing import ClassVar
@@ -18,14 +18,8 @@ import torch
 from torch import Tensor
 
 from decent.errors import ConfigError
-from decent.simulation.rounds.problem import (
-    Floats,
-    Ints,
-    Problem,
-    RandomEdges,
-    Round,
-    disjoint_batches,
-)
+from decent.simulation.rounds.channel import Matrix
+from decent.simulation.rounds.problem import Floats, Problem, RandomEdges, Round, disjoint_batches
 
 
 @dataclass(frozen=True)
@@ -116,7 +110,7 @@ class ADOM:
     def rounds(self, problem: Problem) -> Iterator[Round]:
         """Yield the workers' parameters and total costs, initially and after every round."""
         mu, L = problem.constants(self.name)
-        W, chi, T = self._gossip_matrix(problem)
+        times_W, chi, T = self._gossip_matrix(problem)
         tau_2 = math.sqrt(mu / L)
         sigma_2 = tau_2 / (16 * chi)
         tau_1 = 1 / (1 / tau_2 + 0.5)
@@ -146,24 +140,25 @@ class ADOM:
             y_new = known / (1 + theta * beta + theta * a)
             x_new = free + a * y_new
             u = gamma / nu * both + m
-            mixed = W @ u
+            mixed = times_W(u)
             z = z + gamma * delta * (z_g - z) - mixed
             m = u - mixed
-            z_f = z_g - zeta * (W @ both)
+            z_f = z_g - zeta * times_W(both)
             x_f = x_g + tau_2 * (x_new - x)
             x = x_new
             y_f = y_g + sigma_2 * (y_new - y)
             y = y_new
             yield Round(x, k, k * 2 * T * len(problem.topology.edges))
 
-    def _gossip_matrix(self, problem: Problem) -> tuple[Tensor, float, int]:
-        """Return the gossip matrix, its condition number, and its cost in exchanges per edge."""
-        matrix, gap = problem.gossip_matrix()
+    def _gossip_matrix(self, problem: Problem) -> tuple[Callable[[Tensor], Tensor], float, int]:
+        """Return the product with W, its condition number, and its cost in exchanges per edge."""
+        laplacian, gap = problem.gossip_matrix()
         if not self.multi_consensus:
-            return matrix, 1 / gap, 1
+            W = problem.matrix(laplacian)
+            return lambda u: W @ u, 1 / gap, 1
         T = math.ceil(math.log(2) / gap)
-        identity = torch.eye(problem.n).to(matrix)
-        return identity - torch.linalg.matrix_power(identity - matrix, T), min(2.0, 1 / gap), T
+        gossip = problem.matrix(torch.eye(problem.n).to(laplacian) - laplacian)
+        return lambda u: u - gossip.power(T, u), min(2.0, 1 / gap), T
 
 
 @dataclass(frozen=True)
@@ -192,7 +187,8 @@ class MSDA:
         """Yield the workers' parameters and total costs, initially and after every round."""
         mu, L = problem.constants(self.name)
         dual_gradients = problem.dual_gradients(self.name)
-        matrix, gap = problem.gossip_matrix()
+        laplacian, gap = problem.gossip_matrix()
+        matrix = problem.matrix(laplacian)
         K = math.floor(1 / math.sqrt(gap))
         c = ((1 - math.sqrt(gap)) / (1 + math.sqrt(gap))) ** K
         root = math.sqrt(L / mu) * (1 + c) / (1 - c)
@@ -208,7 +204,7 @@ class MSDA:
             x = (1 + beta) * y - beta * previous
 
 
-def chebyshev(matrix: Tensor, gap: float, K: int, points: Tensor) -> Tensor:
+def chebyshev(matrix: Matrix | Tensor, gap: float, K: int, points: Tensor) -> Tensor:
     """Apply K rounds of Chebyshev-accelerated gossip: P_K(W) X = (I − T_K(M/ρ)/T_K(1/ρ)) X.
 
     M = I − 2W/(1 + γ), and ρ = (1 − γ)/(1 + γ) is its largest |eigenvalue| apart from consensus.
@@ -268,27 +264,33 @@ class Continuized:
         z = torch.zeros_like(problem.start)
         now = 0.0
         updated = np.zeros(problem.n)  # for each worker, the time that its y and z are as of
+        due = np.zeros(problem.n)  # and the time of its next event
+        all_rows = torch.arange(len(y), device=y.device)
+        uncounted = problem.objective.dual_gradients  # type: ignore[attr-defined]
 
-        def drift(workers: Ints, times: Floats) -> Tensor:
-            """Advance the dual variables of `workers` to `times`; return their indices."""
-            elapsed = times - updated[workers]
-            updated[workers] = times
+        def drift(rows: Tensor, times: Floats) -> None:
+            """Advance the dual variables in `rows` to their workers' `times` [n]."""
+            workers = problem.workers[rows].numpy(force=True)
+            elapsed = times[workers] - updated[workers]
+            updated[workers] = times[workers]
             share = torch.as_tensor(-np.expm1(-2 * eta * elapsed) / 2).to(y)[:, None]
-            rows = torch.as_tensor(workers).to(problem.workers)
             moved = share * (z[rows] - y[rows])
             y[rows] += moved
             z[rows] -= moved
-            return rows
 
         for k in count(1):
             pairs = edges.draw(problem.n)
             times = now + np.cumsum(edges.gaps(problem.n))
             for batch in disjoint_batches(pairs):
-                ends = drift(pairs[batch].T.reshape(-1), np.tile(times[batch], 2))
-                at_i, at_j = dual_gradients(y[ends], ends).chunk(2)
-                difference = torch.cat([at_i - at_j, at_j - at_i])
-                y[ends] -= gamma * difference
-                z[ends] -= gamma_tilde * difference
+                ends = problem.ends(pairs[batch])
+                if not len(ends):  # these events are those of other processes
+                    continue
+                due[pairs[batch]] = times[batch, None]
+                drift(ends, due)
+                primal = dual_gradients(y[ends], problem.workers[ends])
+                own, other = problem.swap(pairs[batch], primal)
+                y[ends] -= gamma * (own - other)
+                z[ends] -= gamma_tilde * (own - other)
             now = float(times[-1])
-            drift(np.arange(problem.n), np.full(problem.n, now))
-            yield Round(dual_gradients(y, problem.workers), 2 * k, k * problem.n)
+            drift(all_rows, np.full(problem.n, now))
+            yield Round(uncounted(y, problem.workers), 2 * k, k * problem.n)

@@ -9,20 +9,23 @@ otherwise. Costs are counted in the same way for all methods:
     messages    in total: exchanges over edges, with one vector each way on one edge. A vector sent
                 one way counts ½. A mean over all n workers counts n − 1, up and down a tree.
 
-Points are X [n, d]; row i has the parameters of worker i. Rounds of mixing count from 0.
+Points are X [k, d], with a row for each of `problem.workers`: all n in a simulation, and one in a
+real process. So a method reaches other workers only through its `Problem`. Rounds of mixing count
+from 0.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
-from typing import NamedTuple, Protocol, runtime_checkable
+from itertools import starmap
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 
 from decent.errors import ConfigError, RuntimeFault
@@ -31,11 +34,11 @@ from decent.learning.objective import Objective, consensus_distance
 from decent.schedule import stream
 from decent.simulation.ideal.batches import EventsByWorker
 from decent.simulation.ideal.events import Events
+from decent.simulation.rounds.channel import Channel, Ints, Matrix, check_messages
 from decent.topology import Topology
-from decent.topology.varying import Varying
+from decent.topology.varying import Static, Varying
 
 DualGradients = Callable[[Tensor, Tensor], Tensor]
-Ints = NDArray[np.int64]
 Floats = NDArray[np.float64]
 
 
@@ -51,19 +54,25 @@ class Problem:
     objective: Objective
     mixing: Varying
     topology: Topology
-    start: Tensor  # [n, d]
+    start: Tensor  # [k, d]
     optimizer: Callable[[], LocalOptimizer] | None = None
     loss: float | None = None
     """the mean loss at the last gradients, if the objective gives losses"""
     weights: Tensor | None = None
     """[n], the weight of each worker in a mean over all; by default all are equal"""
+    channel: Channel = field(default_factory=lambda: Channel(0))
+    """moves values between workers; by default all are in this process, and messages are free"""
+    has_common_start: bool = False
+    """whether all workers know that they start from the same parameters"""
 
     def __post_init__(self) -> None:
         n = self.objective.n
-        size = self.objective.size
-        if tuple(self.start.shape) != (n, size):
+        if not self.channel.n:
+            self.channel = Channel(n)
+        shape = len(self.channel.workers), self.objective.size
+        if tuple(self.start.shape) != shape:
             raise ConfigError(
-                f"start has shape {tuple(self.start.shape)}, but the objective needs ({n}, {size})",
+                f"start has shape {tuple(self.start.shape)}, but the objective needs {shape}",
                 remedy="give one row of parameters for each worker",
             )
         if self.topology.n != n:
@@ -79,29 +88,78 @@ class Problem:
 
     @cached_property
     def workers(self) -> Tensor:
-        """The numbers of all workers, [n]."""
-        return torch.arange(self.n, device=self.start.device)
+        """The numbers of the workers of this process, in the order of their rows, [k]."""
+        return torch.as_tensor(self.channel.workers, device=self.start.device)
+
+    @property
+    def is_static(self) -> bool:
+        """Whether `mixing` is known to have the same matrix in every round."""
+        return isinstance(self.mixing, Static)
 
     def gradient(self, points: Tensor, workers: Tensor | None = None) -> Tensor:
         """Return each worker's gradient at its row of `points`, by default for all workers."""
         if workers is None:
+            self.channel.check_rows(points)
             workers = self.workers
-        drawn = self.objective.draw(workers)
-        gradients, losses = self.objective.gradients(points, workers, drawn)
-        if losses is not None:
-            self.loss = float(losses.mean())
-        return gradients
+        self.channel.count_steps(workers)
+        inputs = points, workers, self.objective.draw(workers)
+        tile = self.objective.tile if points.is_cpu else None
+        tiles = zip(*(torch.split(each, tile or len(points)) for each in inputs), strict=True)
+        gradients, losses = zip(*starmap(self.objective.gradients, tiles), strict=True)
+        if losses[0] is not None:
+            self.loss = float(torch.cat(losses).mean())
+        return torch.cat(gradients)
 
     def mix(self, k: int, points: Tensor) -> Tensor:
-        """Multiply the workers' parameters `points` [n, d] by the gossip matrix of round `k`."""
-        return points.new_tensor(self.mixing.weights(k)) @ points
+        """Multiply the workers' parameters `points` by the gossip matrix of round `k`."""
+        self.channel.check_rows(points)
+        matrix = self._static_matrix if self.is_static else self.matrix(self.mixing.weights(k))
+        return self.channel.mix(matrix, points)
 
-    def mean(self, points: Tensor) -> Tensor:
-        """Return the mean over all workers by `weights`, [1, d]."""
-        if self.weights is None:
-            return points.mean(dim=0, keepdim=True)
-        shares = (self.weights / self.weights.sum()).to(points)
-        return shares[None] @ points
+    @cached_property
+    def _static_matrix(self) -> Matrix:
+        return self.matrix(self.mixing.weights(0))
+
+    def matrix(self, values: Any) -> Matrix:
+        """Return a matrix A over the workers, for `A @ points`: j sends to i if A_ij is not 0.
+
+        `values` [n, n] are dense, or a sparse array of scipy, and the same in all processes.
+        """
+        return Matrix(values, self.channel)
+
+    def ends(self, edges: ArrayLike) -> Tensor:
+        """Return the row in `points` for each end of `edges` [m, 2] that is in this process."""
+        return torch.as_tensor(self.channel.ends(self._as_edges(edges)), device=self.start.device)
+
+    def swap(self, edges: ArrayLike, messages: Tensor) -> tuple[Tensor, Tensor]:
+        """Send a message both ways over each of `edges` [m, 2], the same in all processes.
+
+        `messages` has a row for each of `ends(edges)`. Returns these rows as the codec has rounded
+        them, and what each end has received.
+        """
+        pairs = self._as_edges(edges)
+        check_messages(messages, self.channel.ends(pairs))
+        return self.channel.swap(pairs, messages)
+
+    def _as_edges(self, edges: ArrayLike) -> Ints:
+        pairs = np.asarray(edges, dtype=np.int64).reshape(-1, 2)
+        if ((pairs < 0) | (pairs >= self.n) | (pairs == pairs[:, ::-1])).any():
+            raise ConfigError(
+                f"the method has an edge that does not join two of the workers 0 to {self.n - 1}",
+                remedy="give pairs of different workers, such as [(0, 1), (2, 3)]",
+            )
+        return pairs
+
+    def mean(self, points: Tensor, weighted: bool = True) -> Tensor:
+        """Return the mean over all workers, [1, d]; by `weights` if it is `weighted`."""
+        self.channel.check_rows(points)
+        if self.weights is None or not weighted:
+            return self.channel.mean(points, None)
+        return self.channel.mean(points, self.weights / self.weights.sum())
+
+    def mean_of_start(self, weighted: bool = True) -> Tensor:
+        """Return the mean of the initial parameters, [1, d]. Nothing is sent if they are common."""
+        return self.start[:1] if self.has_common_start else self.mean(self.start, weighted)
 
     def local(self, part: float = 1.0) -> LocalOptimizer:
         """Return a new optimizer for local steps: the problem's, or SGD with step `part`/L."""
@@ -110,7 +168,7 @@ class Problem:
         return SGD(lr=part / self.constants("a local step", "give an optimizer")[1])
 
     def local_step(self, optimizer: LocalOptimizer, points: Tensor) -> Tensor:
-        """Take one gradient at each worker's point and return the optimizer's steps, [n, d]."""
+        """Take one gradient at each worker's point and return the optimizer's steps, [k, d]."""
         return optimizer.displacement(self.gradient(points), self.workers, points)
 
     def constants(
@@ -143,7 +201,12 @@ class Problem:
                 "dual_gradients",
                 remedy="choose a method that takes gradients of f_i",
             )
-        return found
+
+        def counted(duals: Tensor, workers: Tensor) -> Tensor:
+            self.channel.count_steps(workers)
+            return found(duals, workers)
+
+        return counted
 
     def gossip_matrix(self) -> tuple[Tensor, float]:
         """Return the graph's Laplacian over its largest eigenvalue, [n, n], and its eigengap γ.
@@ -161,9 +224,9 @@ class Problem:
 class Round(NamedTuple):
     """The workers' parameters after a round, and the costs since the start."""
 
-    points: Tensor  # [n, d]; may change or be the same tensor in the next round
+    points: Tensor  # [k, d]; may change or be the same tensor in the next round
     gradients: float  # per worker
-    messages: float  # in total
+    messages: float = math.nan  # in total; if they are left out, decent counts what was sent
 
 
 @runtime_checkable
@@ -179,6 +242,12 @@ class Method(Protocol):
 
         The iterator never ends.
         """
+
+
+def check_option(name: str, value: float, is_valid: bool, rule: str) -> None:
+    """Raise ConfigError unless an option of a method `is_valid`, which `rule` puts in words."""
+    if not is_valid:
+        raise ConfigError(f"method.{name} = {value} is not possible", remedy=f"make it {rule}")
 
 
 class RandomEdges:
@@ -293,13 +362,19 @@ def rounds_to_record(
     Raises RuntimeFault in the round in which a worker's parameters are no longer finite.
     """
     next_record = -math.inf
+    channel = problem.channel
+    exchanges_before = channel.exchanges
     for number, latest in enumerate(method.rounds(problem)):
-        finite = torch.isfinite(latest.points).all(dim=1)
+        channel.begin_round()
+        channel.check_rows(latest.points)
+        if math.isnan(latest.messages):
+            latest = latest._replace(messages=channel.exchanges - exchanges_before)
+        finite = latest.points.sum(dim=1).isfinite()
         if not finite.all():
             raise RuntimeFault(
                 f"{method.name}, round {number}: the parameters of worker "
-                f"{int(finite.int().argmin())} are no longer finite. The method diverged; choose a "
-                "smaller step"
+                f"{int(problem.workers[~finite][0])} are no longer finite. The method diverged; "
+                "choose a smaller step"
             )
         finished = latest.gradients >= gradients or latest.messages >= messages
         if finished or latest.gradients >= next_record:

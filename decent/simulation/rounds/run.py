@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import math
+import time
 from pathlib import Path
 
+import msgspec
+import numpy as np
 from torch import Tensor
 
 from decent.config import Config
@@ -13,9 +16,29 @@ from decent.files.records import Outcome, TopologySummary, WorkerResult
 from decent.learning.local_optimizer import LocalOptimizer
 from decent.simulation import round_names, rounds
 from decent.simulation.rounds.problem import Problem, Round, rounds_to_record
-from decent.simulation.stacked_run import Costs, StackedRun, Watch
-from decent.topology import varying
+from decent.simulation.rounds.simulated import Clocks, SimulatedChannel
+from decent.simulation.simulated_run import Costs, Watch
+from decent.simulation.stacked_run import StackedRun
+from decent.topology import Topology, varying
 from decent.topology.varying import Varying
+from decent.worker import codecs
+
+REFRESH_S = 0.2
+"""Seconds between two updates of the live view."""
+BYPASSED = (
+    "the method reports more exchanges than it has sent through its Problem, so its bytes are "
+    "unknown, and its seconds lack the time of the other messages. Send them by problem.mix, "
+    "problem.matrix, problem.swap or problem.mean"
+)
+
+
+def mixing_matrices(config: Config, topology: Topology) -> Varying:
+    """Return the mixing matrices that `method.rounds` names."""
+    if config.method.rounds == "random_matching":
+        return varying.random_matching(topology.n, config.topology.seed)
+    if config.method.rounds == "one_peer_exponential":
+        return varying.one_peer_exponential(topology.n)
+    return varying.static(topology)
 
 
 class RoundsRun(StackedRun):
@@ -37,13 +60,18 @@ class RoundsRun(StackedRun):
         step_from_theory = hasattr(self.objective, "mu") and config.optimizer is None
         all_equal = bool((self.weights == self.weights[0]).all())
         self._uses_optimizer = False
+        self.clocks = Clocks(config, self.topology)
+        codec = codecs.get(**msgspec.structs.asdict(config.exchange))
+        self.channel = SimulatedChannel(self.clocks, codec)
         self.problem = Problem(
             self.objective,
-            self._mixing_matrices(),
+            mixing_matrices(config, self.topology),
             self.topology,
             points,
             optimizer=None if step_from_theory else lambda: self._local_optimizer(points),
             weights=None if all_equal else self.weights,
+            channel=self.channel,
+            has_common_start=config.init == "common",
         )
         self.latest = Round(points, 0, 0)
 
@@ -65,30 +93,35 @@ class RoundsRun(StackedRun):
         self._uses_optimizer = True
         return self.optimizer(points)
 
-    def _mixing_matrices(self) -> Varying:
-        """Return the mixing matrices that `method.rounds` names."""
-        name = self.config.method.rounds
-        if name == "random_matching":
-            return varying.random_matching(self.n, self.config.topology.seed)
-        if name == "one_peer_exponential":
-            return varying.one_peer_exponential(self.n)
-        return varying.static(self.topology)
-
     def train(self, watch: Watch) -> None:
         """Run all rounds, and record metrics at regular intervals."""
         steps = self.config.steps
-        every = steps / self.config.simulation.records
-        for latest in rounds_to_record(self.method, self.problem, gradients=steps, every=every):
+        shown_s = -math.inf
+        recorded = -1.0
+        for latest in rounds_to_record(self.method, self.problem, gradients=steps):
             self.latest = latest
-            self.record()
-            watch([self.status()])
+            while self.clocks.steps.mean() <= latest.gradients - 1:  # it asks the objective itself
+                self.clocks.step(np.arange(self.n))
+            passed = latest.gradients * self.records // steps  # points after the start
+            is_due = passed > recorded or latest.gradients >= steps
+            if is_due:
+                recorded = passed
+                self.record()
+            if is_due or time.perf_counter() > shown_s + REFRESH_S:
+                shown_s = time.perf_counter()
+                watch([self.status()])
+
+    def merge(self) -> tuple[dict[str, float], list[int]]:
+        """Merge the workers' models. That takes as long as a mean over all workers."""
+        self.channel.count_mean(self.points(), self.channel.codec.for_means[1])
+        return super().merge()
 
     def details(self) -> Outcome:
         """Return the simulation's statistics, graph and warnings, for the run's outcome."""
         return {
             **super().details(),
             "topology": self._summarise_graph(),
-            "notices": self._unused_key_warnings(),
+            "notices": self._unused_key_warnings() + ([BYPASSED] if self._bypasses else []),
         }
 
     def _summarise_graph(self) -> TopologySummary:
@@ -129,10 +162,17 @@ class RoundsRun(StackedRun):
             return []
         return [f"the method {config.method.name} has not used {', '.join(unused)}"]
 
+    @property
+    def _bypasses(self) -> bool:
+        """Whether the method moves values between rows by itself, where no channel sees it."""
+        return self.latest.messages > self.channel.exchanges + 0.25
+
     def costs(self) -> Costs:
-        """Return the simulated time and the numbers of gradients and exchanges so far."""
+        """Return the costs so far. The seconds are those of the slowest worker."""
         gradients = self.latest.gradients
-        return Costs(gradients, self.n * gradients, self.latest.messages)
+        seconds = float(self.clocks.now_s.max())
+        sent = None if self._bypasses else float(self.channel.bytes.sum())
+        return Costs(gradients, self.n * gradients, self.latest.messages, seconds, sent)
 
     def points(self) -> Tensor:
         """Return the parameters of all workers, [n, d]."""
@@ -143,5 +183,6 @@ class RoundsRun(StackedRun):
         return self.problem.loss
 
     def worker_result(self, me: int) -> WorkerResult:
-        """Return a worker's steps; its own loss is not known."""
-        return {"steps": round(self.latest.gradients), "loss": math.nan, "stats": {}}
+        """Return a worker's steps and bytes; its own loss is not known."""
+        stats = {} if self._bypasses else {"bytes_sent": int(self.channel.bytes[me])}
+        return {"steps": round(self.latest.gradients), "loss": math.nan, "stats": stats}

@@ -19,11 +19,11 @@ from typing import ClassVar
 
 import numpy as np
 import torch
-from torch import Tensor
 
 from decent.errors import ConfigError
 from decent.learning.local_optimizer import SGD
 from decent.schedule import stream
+from decent.simulation.rounds.channel import Ints
 from decent.simulation.rounds.problem import Problem, RandomEdges, Round, disjoint_batches
 
 
@@ -43,11 +43,11 @@ class AllReduce:
         """Yield the workers' parameters and total costs, initially and after every round."""
         optimizer = problem.local()
         first_worker = problem.workers[:1]
-        x = problem.start.mean(dim=0, keepdim=True)
+        x = problem.mean_of_start(weighted=False)
         yield Round(x.expand_as(problem.start), 0, 0)
         for k in count(1):
             points = x.expand_as(problem.start)
-            gradient = problem.gradient(points).mean(dim=0, keepdim=True)
+            gradient = problem.mean(problem.gradient(points), weighted=False)
             x = x + optimizer.displacement(gradient, first_worker, x)
             yield Round(x.expand_as(problem.start), k, k * (problem.n - 1))
 
@@ -85,7 +85,7 @@ class DPSGD:
 
     def _step_times_smoothness(self, problem: Problem) -> float:
         """Return the default step size, in units of 1/L for an L-smooth objective."""
-        if self.adapt_first:
+        if self.adapt_first or problem.optimizer is not None:
             return 1.0
         W = problem.mixing.weights(0)
         smallest = float(np.linalg.eigvalsh((W + W.T) / 2)[0])
@@ -128,8 +128,9 @@ class RandomGossip:
             x = x + problem.local_step(optimizer, x)
             pairs = edges.draw(int(k * self.exchanges * problem.n) - messages)
             for batch in disjoint_batches(pairs):
-                i, j = torch.as_tensor(pairs[batch].T).to(problem.workers)
-                x[i] = x[j] = (x[i] + x[j]) / 2
+                ends = problem.ends(pairs[batch])
+                sent, received = problem.swap(pairs[batch], x[ends])
+                x[ends] += (received - sent) / 2
             messages += len(pairs)
             yield Round(x, k, messages)
 
@@ -219,8 +220,8 @@ class DiLoCo(WithPeriod):
         """Yield the workers' parameters and total costs, initially and after every round."""
         optimizer = problem.local()
         outer = SGD(self.lr, self.momentum, nesterov=True)
-        first_worker = problem.workers[:1]
-        center = problem.mean(problem.start)  # θ, [1, d]
+        first_row = problem.workers.new_zeros(1)
+        center = problem.mean_of_start()  # θ, [1, d]
         x = center.expand_as(problem.start)
         outer.allocate(1, center)
         yield Round(x, 0, 0)
@@ -228,7 +229,7 @@ class DiLoCo(WithPeriod):
             x = x + problem.local_step(optimizer, x)
             if k % self.period == 0:
                 delta = center - problem.mean(x)
-                center = center + outer.displacement(delta, first_worker, center)
+                center = center + outer.displacement(delta, first_row, center)
                 x = center.expand_as(x)
             yield Round(x, k, k // self.period * (problem.n - 1))
 
@@ -268,19 +269,16 @@ class NoLoCo(WithPeriod):
             theta = theta + problem.local_step(optimizer, theta)
             if k % self.period == 0:
                 sent = self.lr * (theta - phi) + self.pull * phi
-                received = sent[self._partners(problem, k)]
+                received = sent.clone()  # a worker without a partner is its own
+                pairs = self._pairs(problem.n, k)
+                ends = problem.ends(pairs)
+                _, received[ends] = problem.swap(pairs, sent[ends])
                 m = self.momentum * m + (sent + received) / 2 - self.pull * phi
                 phi = phi + m
                 theta = phi
             yield Round(theta, k, k // self.period * (problem.n // 2))
 
-    def _partners(self, problem: Problem, k: int) -> Tensor:
-        """Return each worker's partner after step k, [n]; a worker without one is its own."""
-        order = torch.as_tensor(stream(self.seed, "noloco", k).permutation(problem.n))
-        half = problem.n // 2
-        first = order[:half]
-        second = order[half : 2 * half]
-        partners = torch.arange(problem.n)
-        partners[first] = second
-        partners[second] = first
-        return partners.to(problem.workers)
+    def _pairs(self, n: int, k: int) -> Ints:
+        """Return the partners after step k, [⌊n/2⌋, 2]."""
+        order = stream(self.seed, "noloco", k).permutation(n)
+        return order[: n - n % 2].reshape(2, -1).T

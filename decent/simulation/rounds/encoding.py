@@ -1,0 +1,116 @@
+"""The bytes of one message of a round-based method, the same in simulated and in real runs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import lru_cache
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from decent.errors import ProtocolError
+from decent.worker.codecs import Array, Codec, DType, EncodedChunk, Sign, TopK
+
+POSITION = np.dtype(np.uint32)
+SIGN_BLOCK = 256
+"""values that share a magnitude"""
+
+
+def top_k(rows: Tensor, share: float) -> Tensor:
+    """Return `rows` with zeros in place of all but the largest `share` of each row's values."""
+    count = max(1, round(share * rows.shape[1]))
+    largest = rows.abs().topk(count, dim=1, sorted=False).indices
+    return torch.zeros_like(rows).scatter_(1, largest, rows.gather(1, largest))
+
+
+@dataclass(frozen=True)
+class Encoding:
+    """Encodes a vector with `codec`, after `top_k` if `share` is below 1.
+
+    A vector that is mostly zeros is sent as its other values and their positions, if that is
+    shorter. So a method that sparsifies its messages pays for what is left.
+    """
+
+    codec: Codec = field(default_factory=Codec)
+    share: float = 1.0
+
+    @classmethod
+    def of(cls, codec: Codec) -> Encoding:
+        """Return the encoding for a codec of the configuration."""
+        if isinstance(codec, TopK):
+            return cls(share=codec.share)
+        return cls(_Signs() if isinstance(codec, Sign) else codec)
+
+    def encode(self, row: Tensor) -> Array:
+        """Return the bytes of the message for `row` [d]."""
+        if self.share < 1:
+            row = top_k(row[None], self.share)[0]
+        values = row.contiguous().numpy(force=True)
+        sparse_bytes = np.count_nonzero(values) * (values.itemsize + POSITION.itemsize)
+        if sparse_bytes >= dense_bytes(self.codec, values.size, values.dtype):
+            return self.codec.encode_request(values).payload
+        where = np.flatnonzero(values)
+        return np.concatenate([values[where].view(np.uint8), where.astype(POSITION).view(np.uint8)])
+
+    def decode(self, payload: Array, like: Tensor) -> Tensor:
+        """Return the vector in a message. `like` [·, d] has its length, dtype and device.
+
+        Raises ProtocolError if the message cannot be such a vector.
+        """
+        size = like.shape[1]
+        dtype = numpy_dtype(like)
+        if payload.nbytes >= dense_bytes(self.codec, size, dtype):
+            return like.new_tensor(self.codec.decode_message(payload, size, dtype).values)
+        count, rest = divmod(payload.nbytes, dtype.itemsize + POSITION.itemsize)
+        values, positions = np.split(payload, [count * dtype.itemsize])
+        if rest or positions.view(POSITION).max(initial=0) >= size:
+            raise ProtocolError(
+                f"{payload.nbytes} bytes are not a vector of {size} values"
+            )
+        row = np.zeros(size, dtype)
+        row[positions.view(POSITION)] = values.view(dtype)
+        return like.new_tensor(row)
+
+    def round_trip(self, rows: Tensor) -> tuple[Tensor, NDArray[np.int64]]:
+        """Return `rows` [k, d] as a receiver decodes them, and the bytes of each message [k]."""
+        size = rows.shape[1]
+        dtype = numpy_dtype(rows)
+        if not len(rows) or (self.share == 1 and self.codec.sends_unchanged(dtype, size)):
+            counts = np.array([np.count_nonzero(row) for row in rows.numpy(force=True) != 0], int)
+            sparse_bytes = counts * (dtype.itemsize + POSITION.itemsize)
+            return rows, np.minimum(sparse_bytes, size * dtype.itemsize)
+        payloads = [self.encode(row) for row in rows]
+        decoded = torch.stack([self.decode(payload, rows) for payload in payloads])
+        return decoded, np.array([payload.nbytes for payload in payloads])
+
+
+def numpy_dtype(tensor: Tensor) -> DType:
+    """Return numpy's dtype for the values of `tensor`."""
+    return np.dtype(str(tensor.dtype).removeprefix("torch."))
+
+
+@lru_cache
+def dense_bytes(codec: Codec, size: int, dtype: DType) -> int:
+    """Return the bytes that `codec` needs for `size` values."""
+    return int(codec.encode_request(np.zeros(size, dtype)).payload.nbytes)
+
+
+class _Signs(Codec):
+    """One bit for each value, and the mean magnitude of each block in float32."""
+
+    def _nbytes(self, size: int) -> int:
+        return 4 * -(-size // SIGN_BLOCK) + -(-size // 8)
+
+    def _encode(self, values: Array) -> Array:
+        starts = np.arange(0, values.size, SIGN_BLOCK)
+        magnitudes = np.add.reduceat(np.abs(values), starts) / np.diff(starts, append=values.size)
+        scales = magnitudes.astype(np.float32)
+        return np.concatenate([scales.view(np.uint8), np.packbits(values < 0)])
+
+    def _decode(self, payload: Array, size: int, dtype: DType) -> EncodedChunk:
+        scales, signs = np.split(payload, [4 * -(-size // SIGN_BLOCK)])
+        magnitudes = np.repeat(scales.view(np.float32), SIGN_BLOCK)[:size].astype(dtype)
+        values = np.where(np.unpackbits(signs, count=size), -magnitudes, magnitudes)
+        return EncodedChunk(values, coded=payload)
