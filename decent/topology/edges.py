@@ -17,6 +17,9 @@ from decent.errors import TopologyError
 Edge = tuple[int, int]
 Pairs = NDArray[np.int64]
 
+LINK_KEYS = ("round_trip_ms", "bandwidth_mbps", "jitter", "loss", "relayed")
+"""Keys of an edge in a file that describe its link."""
+
 
 def as_pairs(edges: Iterable[Edge] | Pairs) -> Pairs:
     """Return the edges as an array [edges, 2], in the order given.

@@ -26,6 +26,8 @@ GraphML, node-link JSON and networkx graphs have the same keys, as attributes of
 and edges. Other attributes are ignored, except `weight`, networkx's name for the rate. Workers are
 numbered in the order of the nodes. Labels that differ from these numbers become names. networkx is
 imported when it is needed.
+
+Edge lists and adjacency matrices are only read: see `decent.topology.tables`.
 """
 
 from __future__ import annotations
@@ -43,10 +45,11 @@ import msgspec
 from decent import compat
 from decent.errors import InputError, NewerFormat, TopologyError
 from decent.files import text_files
-from decent.files.text_files import find_name
+from decent.files.text_files import normalise_text
 from decent.files.writing import write_atomic
 from decent.inputs import finder, toml, validation
-from decent.topology.edges import Edge
+from decent.topology import tables as table_files
+from decent.topology.edges import LINK_KEYS, Edge
 from decent.topology.families import FAMILIES, build, family
 from decent.topology.graph import Link, Topology
 
@@ -66,15 +69,23 @@ def get(name: str, n: int | None = None, seed: int = 0, **options: Any) -> Topol
 
 
 def load(path_or_name: str | Path) -> Topology:
-    """Return the topology in a file (.toml, .graphml, .json).
+    """Return the topology in a file: TOML, GraphML, JSON, an edge list or an adjacency matrix.
 
     A name stands for a topology that comes with decent: ``load("ring16")``. Raises TopologyError,
     which names the file.
     """
     path = finder.find_file("topology", path_or_name, "topologies", TopologyError)
-    check_suffix(path)
-    form = FORMS[path.suffix.lower()]
+    suffix = path.suffix.lower()
+    if suffix not in (*FORMS, *table_files.SUFFIXES):
+        raise TopologyError(
+            f"{path} is not a topology file: its name has to end in one of "
+            f"{', '.join([*FORMS, *table_files.SUFFIXES])}",
+            remedy="rename it, or save a spreadsheet as CSV",
+        )
+    form = FORMS.get(suffix)
     try:
+        if form is None:
+            return from_networkx(table_files.read(path))
         return form.read(path.read_bytes())
     except OSError as error:
         raise TopologyError(f"{path}: {error.strerror}", remedy="check the path") from None
@@ -83,8 +94,9 @@ def load(path_or_name: str | Path) -> Topology:
     except InputError as error:
         raise TopologyError(f"{path}: {error.message}", error.expected, error.remedy) from None
     except Exception as error:  # parsers raise errors of many types for a broken file
+        kind = form.name if form else "an edge list or a matrix"
         raise TopologyError(
-            f"{path} is not readable as {form.name} ({type(error).__name__}: {error})",
+            f"{path} is not readable as {kind} ({type(error).__name__}: {error})",
             remedy="correct the file, or write it again",
         ) from None
 
@@ -101,11 +113,11 @@ def save(topology: Topology, path: str | Path) -> None:
 
 
 def check_suffix(path: Path) -> None:
-    """Raise TopologyError unless the path has the suffix of a format for topologies."""
+    """Raise TopologyError unless the path has the suffix of a format that `save` writes."""
     if path.suffix.lower() not in FORMS:
         raise TopologyError(
-            f"{path} is not a topology file: its name has to end in one of {', '.join(FORMS)}",
-            remedy="rename or convert it",
+            f"cannot write a topology to {path}: its name has to end in one of {', '.join(FORMS)}",
+            remedy="choose another name",
         )
 
 
@@ -145,9 +157,6 @@ class _TopologyFile(msgspec.Struct, forbid_unknown_fields=True):
     edge: list[_EdgeTable] | None = None
 
 
-LINK_KEYS = ("round_trip_ms", "bandwidth_mbps", "jitter", "loss", "relayed")
-"""Keys of an edge that describe its link."""
-
 COLUMNS = {"name": "names", "address": "addresses", "region": "regions", "key": "keys"}
 """For each key of a worker, the field of `Topology` that has the values of all workers."""
 
@@ -179,7 +188,9 @@ def _topology_from_file(file: _TopologyFile) -> Topology:
         )
     else:
         numbers: dict[str | int, int] = {i: i for i in range(n)}
-        numbers |= {each.name: i for i, each in enumerate(file.worker) if each.name is not None}
+        named = {each.name: i for i, each in enumerate(file.worker) if each.name is not None}
+        numbers.update((normalise_text(name), i) for name, i in named.items())
+        numbers.update(named.items())
         pairs = [_edge_ends(k, edge.between, numbers) for k, edge in enumerate(file.edge)]
         rates = [file.rate if edge.rate is None else edge.rate for edge in file.edge]
         links = _edge_links(file.edge)
@@ -209,18 +220,21 @@ def _count_workers(file: _TopologyFile) -> int:
 
 def _edge_ends(k: int, ends: tuple[str | int, str | int], numbers: dict[str | int, int]) -> Edge:
     """Return the numbers of the two workers that edge k names."""
-    names = [each for each in numbers if isinstance(each, str)]
-    first, second = (find_name(end, names) if isinstance(end, str) else end for end in ends)
-    ends = first, second
+    found = []
     for end in ends:
-        if end not in numbers:
+        number = numbers.get(end)
+        if number is None and isinstance(end, str):
+            number = numbers.get(normalise_text(end))
+        if number is None:
+            names = [each for each in numbers if isinstance(each, str)]
             workers = ", ".join(names) or f"numbers from 0 to {len(numbers) - 1}"
             raise TopologyError(
                 f"edge[{k}].between = {list(ends)}: there is no worker {end!r}; the workers are "
                 f"{workers}",
                 remedy="list the worker under [[worker]], or correct the edge",
             )
-    return numbers[ends[0]], numbers[ends[1]]
+        found.append(number)
+    return found[0], found[1]
 
 
 def _edge_links(edges: list[_EdgeTable]) -> list[Link] | None:

@@ -1,0 +1,77 @@
+"""Read graphs from edge lists, adjacency lists and adjacency matrices.
+
+`cells` splits a file into rows of cells, `lists` and `matrices` turn rows into a graph, and this
+module decides which of the two a file is. The time is linear in the size of the file.
+"""
+
+from __future__ import annotations
+
+import re
+import warnings
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from decent.errors import InputWarning, TopologyError
+from decent.files import text_files
+from decent.topology.tables import cells, lists, matrices
+from decent.topology.tables.cells import Table
+from decent.topology.tables.graph import FileGraph
+
+if TYPE_CHECKING:
+    import networkx
+
+SUFFIXES = (".csv", ".tsv", ".txt", ".dat", ".edgelist", ".edges", ".adjlist", ".npy")
+ADJACENCY_LIST_HEADER = re.compile(r"^# GMT \w{3} \w{3} ", re.MULTILINE)
+"""the comment that networkx's write_adjlist puts at the top"""
+
+
+def read(path: Path) -> networkx.Graph:
+    """Return the graph in a file with one of `SUFFIXES`, and warn of what is ignored in it."""
+    graph = _read_graph(path)
+    if not graph.edges:
+        raise TopologyError("the file has no edge between two workers", remedy=cells.FORMS)
+    for note in graph.all_notes():
+        warnings.warn(f"{path}: {note}", InputWarning, stacklevel=1)
+    return graph.to_networkx()
+
+
+def _read_graph(path: Path) -> FileGraph:
+    suffix = path.suffix.lower()
+    if suffix == ".npy":
+        return _read_list_or_matrix(cells.from_array(path))
+    text = text_files.read(path)
+    if suffix == ".adjlist" or ADJACENCY_LIST_HEADER.search(text):
+        return lists.read_adjacency_list(cells.from_text(text, ragged=True))
+    table = cells.from_text(text)
+    if suffix in (".edgelist", ".edges"):
+        return lists.read_edge_list(table)
+    return _read_list_or_matrix(table)
+
+
+def _read_list_or_matrix(table: Table) -> FileGraph:
+    """Read a table as what its header, its labels or its shape show it to be."""
+    if any(row.attributes is not None for row in table.rows):
+        return lists.read_edge_list(table)
+    matrix = matrices.find_with_labels(table)
+    if matrix is None and lists.has_named_ends(table):
+        return lists.read_edge_list(table)
+    matrix = matrix or matrices.find_triangle_of_blanks(table)
+    if matrix is not None:
+        return matrix.to_graph()
+    matrix = matrices.find_by_shape(table)
+    if matrix is None:
+        return lists.read_edge_list(table)
+    if table.width > 3 or not lists.has_names_at_ends(table):
+        return matrix.to_graph()
+
+    # Up to four rows of two or three cells may be either.
+    is_list = lists.is_plain_edge_list(table)
+    if is_list and not (matrix.has_constant_diagonal and matrix.asymmetry() is None):
+        return lists.read_edge_list(table)
+    if not is_list and matrix.has_constant_diagonal:
+        return matrix.to_graph()
+    raise TopologyError(
+        "this small table may be an edge list or an adjacency matrix",
+        remedy='put the header "source, target, weight" above an edge list, or names in the first '
+        "row and column of a matrix",
+    )

@@ -1,0 +1,153 @@
+"""Read edge lists, with or without a header, and adjacency lists."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from decent.errors import TopologyError
+from decent.topology.edges import LINK_KEYS
+from decent.topology.tables.cells import FORMS, Row, Table, is_name, is_word, name, number
+from decent.topology.tables.graph import Attributes, FileGraph
+
+ENDS = (("source", "target"), ("from", "to"), ("src", "dst"))
+"""headers of the two columns that name the workers"""
+KEYS = ("weight", "rate", *LINK_KEYS)
+HEADING = re.compile(r"(?!(?:nan|inf|none|null|na|true|false)$)[^\W\d].*", re.IGNORECASE)
+"""a cell that may head a column: it starts with a letter, and is not a value"""
+ATTRIBUTE = re.compile(r"""['"](\w++)['"]: *+(?:np\.\w++\(|np\.)?([^,)}]*+)""")
+"""an entry of a dictionary as Python prints it: 'weight': 2, or 'weight': np.float64(2.0)"""
+
+
+class _Columns(NamedTuple):
+    """The meaning of an edge list's columns, and the rows below its header."""
+
+    header: list[str]
+    first: int
+    second: int
+    rows: list[Row]
+
+
+def has_named_ends(table: Table) -> bool:
+    """Return whether the table has a header such as "source, target"."""
+    return _find_named_ends(table) is not None
+
+
+def has_names_at_ends(table: Table) -> bool:
+    """Return whether each row has names in the columns where an edge list has them."""
+    columns = _find_columns(table)
+    ends = columns.first, columns.second
+    return all(is_name(row.cell(column)) for row in columns.rows for column in ends)
+
+
+def is_plain_edge_list(table: Table) -> bool:
+    """Return whether the table is an edge list without self-loops, repeats or weights of 0."""
+    try:
+        graph = read_edge_list(table)
+    except TopologyError:
+        return False
+    repeats = any((b, a) in graph.edges for a, b in graph.edges)
+    weights = [number(row.cell(2)) for row in table.filled]
+    return not (graph.loops or repeats or 0 in weights)
+
+
+def read_edge_list(table: Table) -> FileGraph:
+    """Return the graph of a table that has one edge in each row."""
+    header, first, second, rows = _find_columns(table)
+    graph = FileGraph()
+    ignored: dict[str, None] = {}
+    weighted = False
+    for row in rows:
+        a = row.cell(first)
+        b = row.cell(second)
+        if not (is_name(a) and is_name(b)) or any(row.cells[len(header) :]):
+            raise TopologyError(
+                f"line {row.line} is not an edge, and the table, of {len(table.filled)} rows and "
+                f"{table.width} columns, is not a square matrix",
+                remedy=FORMS,
+            )
+        values = dict(zip(header, row.cells, strict=False))
+        values.update(ATTRIBUTE.findall(row.attributes or ""))
+        attributes = _read_attributes(row, values)
+        weighted = weighted or "weight" in attributes or "rate" in attributes
+        for key in values.keys() - {*KEYS, header[first], header[second], "", "unnamed: 0"}:
+            if number(values[key]) is not None:
+                ignored[key] = None
+        graph.add_edge(row.line, name(a), name(b), attributes)
+    if ignored and not weighted:
+        graph.notes.append(
+            f"all edges get the same rate, and {', '.join(sorted(ignored))} is ignored. To use "
+            'numbers as relative rates, call them "weight"'
+        )
+    return graph
+
+
+def _read_attributes(row: Row, values: dict[str, str]) -> Attributes:
+    """Return those of an edge's `values` that a topology knows, as numbers."""
+    if row.attributes is not None and "}" not in row.attributes:
+        raise TopologyError(f"line {row.line} has no closing brace", remedy="complete the line")
+    attributes: Attributes = {}
+    for key in KEYS:
+        cell = values.get(key, "").strip(" '\"_")  # numpy prints np.True_
+        if not cell:
+            continue
+        value = number(cell)
+        if value is None or value < 0:
+            raise TopologyError(
+                f"line {row.line}: the {key} {cell!r} is not a number of 0 or more",
+                remedy="correct it, or put names in quotes if they have spaces or commas",
+            )
+        attributes[key] = bool(value) if key == "relayed" else value
+    return attributes
+
+
+def _find_columns(table: Table) -> _Columns:
+    """Return the columns that the header names; without one: two workers and a weight."""
+    named = _find_named_ends(table)
+    if named is not None:
+        return named
+    top, *rest = table.filled
+    if top.attributes is not None:
+        return _Columns(["source", "target"], 0, 1, table.filled)
+    first = 0 if top.cell(0) else 1  # pandas leaves the header of its index blank
+    if rest and len(top.cells) > first + 1 and all(map(HEADING.fullmatch, top.cells[first:])):
+        above_numbers = not any(is_word(row.cell(k)) for row in rest for k in (first, first + 1))
+        above_weights = bool(top.cell(first + 2)) and number(rest[0].cell(first + 2)) is not None
+        if (above_numbers or above_weights) and len(top.cells) <= first + 3:
+            return _Columns([cell.lower() for cell in top.cells], first, first + 1, rest)
+    return _Columns(["source", "target", "weight"], 0, 1, table.filled)
+
+
+def _find_named_ends(table: Table) -> _Columns | None:
+    """Return the columns if the first row or the comment above it has a pair of `ENDS`."""
+    top, *rest = table.filled
+    for cells, rows in ((top.cells, rest), (table.comment, table.filled)):
+        header = [cell.lower() for cell in cells]
+        for a, b in ENDS:
+            if a not in header or b not in header or len(header) != table.width:
+                continue
+            ends = header.index(a), header.index(b)
+            workers = {row.cell(column).lower() for row in rows for column in ends}
+            if rows and workers.isdisjoint((a, b)):  # otherwise these are names of workers
+                return _Columns(header, *ends, rows)
+    return None
+
+
+def read_adjacency_list(table: Table) -> FileGraph:
+    """Return the graph of a table whose rows have a worker, and then its neighbours."""
+    graph = FileGraph(dict.fromkeys(name(row.cells[0]) for row in table.filled))
+    for row in table.filled:
+        worker, *neighbours = (name(cell) for cell in row.cells if cell)
+        if row.attributes is not None or not all(map(is_name, [row.cells[0], *neighbours])):
+            raise TopologyError(
+                f"line {row.line} is not a worker followed by its neighbours",
+                remedy="write a graph with weights as an edge list",
+            )
+        for neighbour in neighbours:
+            if neighbour not in graph.workers:
+                raise TopologyError(
+                    f"line {row.line}: the neighbour {neighbour!r} has no line of its own",
+                    remedy="add one, or separate names by commas if they have spaces",
+                )
+            graph.add_edge(row.line, worker, neighbour, {})
+    return graph
