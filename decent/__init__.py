@@ -22,6 +22,7 @@ _HOMES = {
     "run": "decent.execution",
     "world": "decent.runtime.world:here",
     "shard": "decent.runtime.training_process.sharding",
+    "dirichlet_split": "decent.learning.shards",
     "first": "decent.runtime.training_process.preparing",
 }
 """where each name is, and what it is called there if otherwise"""
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from decent.config import Config as Config
     from decent.errors import DecentError as DecentError
     from decent.execution import run as run
+    from decent.learning.shards import dirichlet_split as dirichlet_split
     from decent.runtime.training_process.gossip import Gossip as Gossip
     from decent.runtime.training_process.preparing import first as first
     from decent.runtime.training_process.sharding import shard as shard

@@ -4,11 +4,10 @@ The shards follow from a seed and are disjoint:
 
 - `divide_evenly`: equal sizes, classes at random.
 - `divide_by_class`: the samples of each class are divided in proportions q ~ Dir(α·1_workers).
-Every
-  sample belongs to exactly one worker, and sizes differ (Hsu et al., arXiv 1909.06335, and others).
-- `divide_skewed`: equal sizes; worker k's classes are drawn from q_k ~ Dir(α·1_classes), as in *A
-Single
-  Merging Suffices* (arXiv 2507.06542, App. C.1), but without overlap.
+  Every sample belongs to exactly one worker, and sizes differ (Hsu et al., arXiv 1909.06335, and
+  others). `dirichlet_split` does this to a user's data set.
+- `divide_skewed`: equal sizes; worker k's classes are drawn from q_k ~ Dir(α·1_classes), as in
+  *A Single Merging Suffices* (arXiv 2507.06542, App. C.1), but without overlap.
 
 The smaller α, the fewer classes a worker sees. A shard is a sorted array of indices (int64).
 
@@ -21,20 +20,49 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from functools import lru_cache
 from itertools import islice
 from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import ArrayLike, NDArray
-from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, TensorDataset
 
 from decent.errors import TaskError
+from decent.learning.labels import class_numbers
 from decent.learning.task import Task
 from decent.schedule import stream
 
 Indices = NDArray[np.int64]
 TRIES = 100
+
+
+def dirichlet_split(
+    dataset: Any, workers: int, alpha: float = 0.1, seed: int = 0, *, labels: Any = None
+) -> list[Subset[Any]]:
+    """Split a data set into one `Subset` for each worker, with skewed classes.
+
+    Each class is divided among the workers in proportions drawn from Dirichlet(`alpha`). The
+    smaller `alpha`, the fewer classes a worker sees. Every sample goes to exactly one worker, and
+    the same arguments give the same split in every process. If a worker would be empty, the split
+    is drawn again; if that does not help, the worker gets one sample of the largest share.
+
+    `labels` has a whole number or a string for each sample, or is the name of a column. By default
+    they are the data set's `targets` or `labels`, the second tensor of a `TensorDataset`, or the
+    label column of a Hugging Face data set. Otherwise every sample is loaded, and its second item
+    or its entry "label" is used.
+
+    Raises TaskError if there are no such labels, or fewer samples than workers.
+    """
+    shards = _cached_shards(class_numbers(dataset, labels).tobytes(), workers, alpha, seed)
+    return [Subset(dataset, shard.tolist()) for shard in shards]
+
+
+@lru_cache(maxsize=2)
+def _cached_shards(classes: bytes, workers: int, alpha: float, seed: int) -> list[Indices]:
+    """Divide samples by their `classes` (int64) once, although each simulated worker asks."""
+    return divide_by_class(np.frombuffer(classes, np.int64), workers, alpha, seed, minimum=1)
 
 
 def divide_evenly(samples: int, workers: int, seed: int) -> list[Indices]:
@@ -130,24 +158,30 @@ def _divide_classes(
     classes: list[Indices], workers: int, alpha: float, rng: np.random.Generator
 ) -> list[Indices]:
     """Divide each class among the workers, in random proportions."""
-    parts: list[list[Indices]] = [[np.empty(0, dtype=np.int64)] for _ in range(workers)]
+    samples = [np.empty(0, dtype=np.int64)]
+    owners = [np.empty(0, dtype=np.int64)]
     for members in classes:
         cuts = np.cumsum(_draw_dirichlet(rng, alpha, workers))[:-1] * len(members)
-        pieces = np.split(rng.permutation(members), np.rint(cuts).astype(int))
-        for part, piece in zip(parts, pieces, strict=True):
-            part.append(piece)
-    return [np.concatenate(part) for part in parts]
+        counts = np.diff(np.rint(cuts).astype(int), prepend=0, append=len(members))
+        samples.append(rng.permutation(members))
+        owners.append(np.repeat(np.arange(workers), counts))
+    owner = np.concatenate(owners)
+    ends = np.cumsum(np.bincount(owner, minlength=workers))
+    return np.split(np.concatenate(samples)[np.argsort(owner, kind="stable")], ends[:-1])
 
 
 def _fill_small_shards(shards: list[Indices], minimum: int, rng: np.random.Generator) -> None:
     """Move samples drawn at random from the largest shard to those below `minimum`."""
+    sizes = np.array([len(shard) for shard in shards])
     for worker in range(len(shards)):
         while (missing := minimum - len(shards[worker])) > 0:
-            largest = max(range(len(shards)), key=lambda k: len(shards[k]))
+            largest = int(sizes.argmax())
             pile = rng.permutation(shards[largest])
             count = min(missing, len(pile) - minimum)
             shards[largest] = pile[count:]
             shards[worker] = np.concatenate([shards[worker], pile[:count]])
+            sizes[largest] -= count
+            sizes[worker] += count
 
 
 def _draw_class_counts(
