@@ -89,8 +89,8 @@ class TopologyTable(Strict, frozen=True):
     """Which workers exchange models, and how often."""
 
     name: str = "auto"
-    """A graph family such as "ring", an included topology such as "wan8", or a .toml, .graphml or
-    .json file."""
+    """A graph family such as "ring", an included topology such as "wan8", or a file: .toml,
+    .graphml, .json, or an edge list or adjacency matrix (such as .csv, .txt or .npy)."""
     rate: Positive | Literal["auto", "own"] = "auto"
     """Average number of models that a worker sends per step. "auto" is 0.04, but at least 16 models
     per run, and at most 60 for "once". For gossip in one bit it is as many as the links and
