@@ -60,6 +60,7 @@ class RoundsRun(StackedRun):
         step_from_theory = hasattr(self.objective, "mu") and config.optimizer is None
         all_equal = bool((self.weights == self.weights[0]).all())
         self._uses_optimizer = False
+        self._model_bytes = points[0].nbytes
         self.clocks = Clocks(config, self.topology)
         codec = codecs.get(**msgspec.structs.asdict(config.exchange))
         self.channel = SimulatedChannel(self.clocks, codec)
@@ -137,6 +138,9 @@ class RoundsRun(StackedRun):
             edges = len({edge for k in period for edge in self.problem.mixing.edges(k)})
         else:
             edges = self.n * (self.n - 1) // 2
+        models = 2 * self.latest.messages / self.n
+        if self.curve and "bytes" in self.curve[-1]:
+            models = self.curve[-1]["bytes"] / self._model_bytes
         return {
             "name": round_names.method_labels(self.config)["graph"],
             "family": name or self.topology.family,
@@ -144,7 +148,7 @@ class RoundsRun(StackedRun):
             "edges": edges,
             "chi_1": None,
             "chi_2": None,
-            "models_per_step": 2 * self.latest.messages / self.n / (self.latest.gradients or 1),
+            "models_per_step": models / (self.latest.gradients or 1),
         }
 
     def _unused_key_warnings(self) -> list[str]:
@@ -184,5 +188,8 @@ class RoundsRun(StackedRun):
 
     def worker_result(self, me: int) -> WorkerResult:
         """Return a worker's steps and bytes; its own loss is not known."""
-        stats = {} if self._bypasses else {"bytes_sent": int(self.channel.bytes[me])}
+        stats = {"completed": self.latest.messages / self.n}
+        if not self._bypasses:
+            sent = int(self.channel.bytes[me])
+            stats |= {"bytes_sent": sent, "models_sent": sent / self._model_bytes}
         return {"steps": round(self.latest.gradients), "loss": math.nan, "stats": stats}
