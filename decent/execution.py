@@ -40,6 +40,7 @@ from decent.inputs.script import IN_WORKER, NONE, Script
 from decent.launcher import alone, secret_arguments
 from decent.launcher import resume as resuming
 from decent.observe import harm
+from decent.simulation import unused
 from decent.topology import Topology
 
 DEFAULT = "digits"
@@ -67,6 +68,15 @@ class Plan:
     """its folder; None: a new one, runs/NAME-TIME"""
     resumes: bool = False
     """whether the folder has the run already, which was interrupted"""
+    keys_of_user: tuple[str, ...] = ()
+    """the dotted keys that the user has set, and not an included configuration"""
+    is_real: bool = True
+
+    def unused_notices(self, outcome: Outcome | None = None) -> list[str]:
+        """Return the notice of the user's settings that have no effect, if there are any."""
+        config = self.config
+        keys = unused.unused_keys(config, self.topology, self.keys_of_user, self.is_real, outcome)
+        return unused.notices(config, keys)
 
     @property
     def ideal(self) -> bool:
@@ -242,6 +252,7 @@ def make_plan(
     settings = [*settings]
     task_options = partial(_task_options, settings)
     config = configs.load(source, settings, script, task_options, chosen_by_user)
+    keys_of_user = unused.set_by_user(config, _included_configuration(source))
     if isinstance(source, tuple):
         source = source[-1]
     if has_places and "topology.name" in config.defaulted:
@@ -265,7 +276,18 @@ def make_plan(
         out = Path(out)
         check_folder(out)
     config = secret_arguments.hide(msgspec.structs.replace(config, workers=topology.n))
-    return Plan(_name_of_run(source, config), config, topology, out)
+    name = _name_of_run(source, config)
+    return Plan(name, config, topology, out, keys_of_user=keys_of_user, is_real=real)
+
+
+def _included_configuration(source: configs.Source) -> Config:
+    """Return the included configuration that `source` names, or else the defaults."""
+    first = source[0] if isinstance(source, tuple) else source
+    if isinstance(first, str | Path):
+        path = finder.find_file("configuration", first, "launch", ConfigError)
+        if path.resolve() in finder.included_files("launch").values():
+            return configs.load(path.resolve())
+    return Config()
 
 
 def _name_of_run(source: configs.Source, config: Config) -> str:
@@ -386,6 +408,7 @@ def _write_summary(
 ) -> Result:
     """Write the summary, and return the result. A summary that cannot be written is a fault."""
     summary = observe.summarise(plan.config, plan.topology, outcome, comparison)
+    summary["notices"][:0] = plan.unused_notices(outcome)
     if harmful := harm.find_harmful_machine(read_machines(folder)):
         summary["notices"].insert(0, harmful.describe())
     path = RunFolder(folder).summary

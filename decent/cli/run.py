@@ -124,6 +124,8 @@ def execute_plan(
 
     `again` returns the command that continues an interrupted run, given its folder.
     """
+    for notice in plan.unused_notices():
+        click.echo(f"decent: warning: {notice}", err=True)
     result = execution.run_plan(plan, engine, partial(show_live_run, plan, options))
     interrupted = result.summary["interrupted"]
     if options.compare and not interrupted:

@@ -254,6 +254,8 @@ class Outcome(TypedDict, total=False):
     """the graph and the traffic of a round-based method"""
     notices: list[str]
     """warnings about the user's input"""
+    unused: list[str]
+    """keys that a round-based method has not used; * stands for the rest of a key"""
     held_out: HeldOut
     buffers: dict[str, dict[str, Any]]
     virtual_s: float

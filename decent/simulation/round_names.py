@@ -6,6 +6,7 @@ topology either. This module is outside of `rounds`, which needs torch.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 from decent.config import Config
@@ -13,9 +14,11 @@ from decent.files.records import MethodNames
 
 ROUNDS = "rounds"
 """the name of the schedule of these methods"""
-WITH_MEANS = ("all_reduce", "local_sgd", "diloco", "gossip_pga")
+ONLY_MEANS = ("all_reduce", "local_sgd", "diloco")
+"""methods that send nothing but means over all workers"""
+WITH_MEANS = (*ONLY_MEANS, "gossip_pga")
 """methods that take means over all workers"""
-WITHOUT_GRAPH = ("all_reduce", "local_sgd", "diloco", "noloco", "epidemic")
+WITHOUT_GRAPH = (*ONLY_MEANS, "noloco", "epidemic")
 """methods in which any worker may meet any other"""
 ON_TOPOLOGY = ("gossip", "msda", "adom", "continuized", "relay", "choco")
 """methods that use the edges of the topology; all others mix as `method.rounds` says"""
@@ -28,13 +31,20 @@ def is_round_based(config: Config) -> bool:
 
 def uses_rounds_key(config: Config) -> bool:
     """Return whether the method uses `method.rounds`, the setting that selects mixing matrices."""
-    return config.method.name not in (*WITHOUT_GRAPH, *ON_TOPOLOGY)
+    return config.method.name not in (*WITHOUT_GRAPH, *ON_TOPOLOGY) and not arcs_of(config)
+
+
+def arcs_of(config: Config) -> Sequence[Sequence[int]]:
+    """Return the directed edges that SGP has in place of the topology, if it has any."""
+    return config.method.options.get("arcs", ()) if config.method.name == "sgp" else ()
 
 
 def graph_of_method(config: Config) -> str | None:
     """Name the graph that the method uses instead of the configured topology, or return None."""
     if config.method.name in WITHOUT_GRAPH:
         return "complete"
+    if arcs_of(config):
+        return "arcs"
     if uses_rounds_key(config) and config.method.rounds != "static":
         return config.method.rounds
     return None

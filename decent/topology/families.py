@@ -36,6 +36,11 @@ def families() -> dict[str, str]:
     return {name: inspect.getdoc(edges_of) or "" for name, edges_of in FAMILIES.items()}
 
 
+def is_random(name: str) -> bool:
+    """Return whether `name` is a family whose graph depends on a seed."""
+    return name in FAMILIES and "random" in inspect.signature(FAMILIES[name]).parameters
+
+
 def family(name: str, n: int, rate: float = 1.0, seed: int = 0, **options: Option) -> Topology:
     """Return a topology of `n` workers from the graph family `name`, such as "ring".
 

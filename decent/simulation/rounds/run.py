@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -13,6 +14,7 @@ from torch import Tensor
 from decent.config import Config
 from decent.errors import ConfigError
 from decent.files.records import Outcome, TopologySummary, WorkerResult
+from decent.inputs.trust import is_import_path
 from decent.learning.local_optimizer import LocalOptimizer
 from decent.simulation import round_names, rounds
 from decent.simulation.rounds.problem import Problem, Round, rounds_to_record
@@ -20,6 +22,7 @@ from decent.simulation.rounds.simulated import Clocks, SimulatedChannel
 from decent.simulation.simulated_run import Costs, Watch
 from decent.simulation.stacked_run import StackedRun
 from decent.topology import Topology, varying
+from decent.topology.families import is_random
 from decent.topology.varying import Varying
 from decent.worker import codecs
 
@@ -39,6 +42,20 @@ def mixing_matrices(config: Config, topology: Topology) -> Varying:
     if config.method.rounds == "one_peer_exponential":
         return varying.one_peer_exponential(topology.n)
     return varying.static(topology)
+
+
+class WatchedProblem(Problem):
+    """A problem that notes which of its attributes a method has `asked` for."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.asked: set[str] = set()
+
+    def __getattribute__(self, name: str) -> Any:
+        attributes = super().__getattribute__("__dict__")
+        if "asked" in attributes:
+            attributes["asked"].add(name)
+        return super().__getattribute__(name)
 
 
 class RoundsRun(StackedRun):
@@ -64,7 +81,7 @@ class RoundsRun(StackedRun):
         self.clocks = Clocks(config, self.topology)
         codec = codecs.get(**msgspec.structs.asdict(config.exchange))
         self.channel = SimulatedChannel(self.clocks, codec)
-        self.problem = Problem(
+        self.problem = WatchedProblem(
             self.objective,
             mixing_matrices(config, self.topology),
             self.topology,
@@ -121,8 +138,9 @@ class RoundsRun(StackedRun):
         """Return the simulation's statistics, graph and warnings, for the run's outcome."""
         return {
             **super().details(),
+            "unused": self._unused_keys(),
             "topology": self._summarise_graph(),
-            "notices": self._unused_key_warnings() + ([BYPASSED] if self._bypasses else []),
+            "notices": [BYPASSED] if self._bypasses else [],
         }
 
     def _summarise_graph(self) -> TopologySummary:
@@ -136,6 +154,8 @@ class RoundsRun(StackedRun):
         elif name == "one_peer_exponential":
             period = range(self.n.bit_length())
             edges = len({edge for k in period for edge in self.problem.mixing.edges(k)})
+        elif name == "arcs":
+            edges = len(round_names.arcs_of(self.config))
         else:
             edges = self.n * (self.n - 1) // 2
         models = 2 * self.latest.messages / self.n
@@ -151,20 +171,25 @@ class RoundsRun(StackedRun):
             "models_per_step": models / (self.latest.gradients or 1),
         }
 
-    def _unused_key_warnings(self) -> list[str]:
-        """Return a warning if the user has set keys that have no effect on the method."""
+    def _unused_keys(self) -> list[str]:
+        """Return the keys for those parts of its problem that the method has never asked for."""
         config = self.config
-        unused = [key for key in ("schedule.name", "dynamics.name") if key not in config.defaulted]
-        graph = round_names.graph_of_method(config)
-        if graph not in (None, config.topology.name) and "topology.name" not in config.defaulted:
-            unused.append("topology.name")
-        if config.method.rounds != "static" and not round_names.uses_rounds_key(config):
-            unused.append("method.rounds")
-        if config.optimizer is not None and not self._uses_optimizer:
-            unused.append("[optimizer]")
-        if not unused:
-            return []
-        return [f"the method {config.method.name} has not used {', '.join(unused)}"]
+        asked = self.problem.asked
+        mixing = config.method.rounds if "mixing" in asked else None
+        on_topology = "topology" in asked or mixing == "static"
+        graph = config.topology.name
+        is_used = {
+            "optimizer.*": self._uses_optimizer,
+            "task.lr": self._uses_optimizer or is_import_path(config.task.name),
+            "method.rounds": mixing is not None,
+            "topology.name": on_topology or graph == round_names.graph_of_method(config),
+            "topology.seed": mixing == "random_matching" or (on_topology and is_random(graph)),
+            "exchange.share": "mix" in asked,
+            "exchange.block": bool(asked & {"mix", "matrix", "swap"}),
+        }
+        if hasattr(self.task, "objective"):
+            is_used |= {"batch_size": False, "simulation.device": False}
+        return [key for key, used in is_used.items() if not used]
 
     @property
     def _bypasses(self) -> bool:

@@ -12,6 +12,7 @@ from decent.errors import ConfigError
 from decent.files.records import Summary
 from decent.simulation import round_names
 from decent.simulation.rounds import METHODS
+from decent.simulation.unused import NOTICE
 
 
 def simulate(folder: Path, words: str, config: str = "ridge") -> Summary:
@@ -59,14 +60,15 @@ def test_each_method_uses_the_graph_that_it_names(tmp_path: Path, method: str) -
     [
         ("method=dpsgd topology=star", ""),
         ("method=dpsgd topology=star method.rounds=random_matching", "topology.name"),
-        ("method=local_sgd method.rounds=random_matching", "method.rounds"),
+        ("method=local_sgd method.period=2 method.rounds=random_matching", "method.rounds"),
         ("method=dpsgd schedule=periodic dynamics=gossip", "schedule.name, dynamics.name"),
-        ("method=tracking optimizer.lr=0.1", "[optimizer]"),
+        ("method=tracking optimizer.lr=0.1", "optimizer.lr"),
+        ("method=sgp method.arcs=[[0,1],[1,0]] workers=2 topology=line", "topology.name"),
     ],
 )
 def test_keys_that_a_method_has_not_used_are_named(tmp_path: Path, words: str, unused: str) -> None:
     notices = simulate(tmp_path, words)["notices"]
-    assert [notice.partition("has not used ")[2] for notice in notices] == [*filter(None, [unused])]
+    assert [notice.removeprefix(NOTICE) for notice in notices] == [*filter(None, [unused])]
 
 
 def test_an_averaging_that_the_method_does_not_have_is_refused(tmp_path: Path) -> None:
