@@ -230,7 +230,7 @@ class Context:
 
     def post(self, packet: m.Packet) -> None:
         """Put a packet into the outbox now."""
-        self.stats.bytes_sent += packet.nbytes
+        self.stats.bytes_sent += packet.counted_bytes
         self.bucket.spend(packet.nbytes)
         self.outbox.append(packet)
 

@@ -378,7 +378,7 @@ class Worker:
         message = packet.message
         self.context.now_s = now_s
         self.context.bucket.refill(now_s)
-        self.context.stats.bytes_received += packet.nbytes
+        self.context.stats.bytes_received += packet.counted_bytes
         peer = self.peers.get(message.src)
         if isinstance(message, m.Refuse):
             why = f"worker {message.src} refuses: {message.reason}"

@@ -12,6 +12,7 @@ import contextlib
 import multiprocessing
 import os
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -37,6 +38,7 @@ from decent.learning.held_out import compares_models
 from decent.runtime import world
 from decent.runtime.process import attaching, communicator_main, opened_files, reports
 from decent.runtime.process.comparison import ModelComparison, own_held_out_loss
+from decent.runtime.process.curve import CurveRecorder, MeasuredGossip, is_first_here
 from decent.runtime.process.descendants import pass_world_to_children
 from decent.runtime.process.environment import set_environment
 from decent.runtime.process.failure import cause_of_exit, describe_failure
@@ -49,7 +51,6 @@ from decent.runtime.process.threads import WorkerThreads
 from decent.runtime.shared.assignment import WorkerAssignment
 from decent.runtime.shared.processes import FAILED, INTERRUPTED, MISUSED
 from decent.runtime.training_process import preparing, seeding
-from decent.runtime.training_process.gossip import Gossip
 from decent.runtime.world import World
 from decent.system import helper
 from decent.system.files import BINARY, NO_LINKS
@@ -125,7 +126,7 @@ def _report_error(here: World, error: BaseException) -> None:
 
 
 def train(config: Config) -> None:
-    """Train the task of `config` as this process's worker: steps, one merge, evaluation.
+    """Train the task of `config` as this process's worker: steps, one merge, evaluation, curve.
 
     If the task has held-out data, the models of all workers are compared on it.
     """
@@ -138,28 +139,36 @@ def train(config: Config) -> None:
         steps = trainer.plan(config.steps)
         if compares_models(trainer.task) and not config.apart:
             comparison = ModelComparison(trainer)
-        with Gossip(
+        with MeasuredGossip(
             model, optimizer, steps=steps, samples=samples, batch_size=config.batch_size
         ) as gossip:
             gossip.keep(trainer=trainer)
             if not gossip.resumed:
                 trainer.skip(gossip.steps)  # not 0 if it has taken over a neighbour's model
+            curve = CurveRecorder(trainer, config, steps, gossip.sent_bytes, gossip.exchanges)
+            curve.begin(gossip.steps, gossip.own_steps)
             for step in gossip.range():
                 trainer.steps = step
-                gossip.step(loss=trainer.step())
+                loss = trainer.step()
+                gossip.step(loss=loss)
+                curve.after_step(gossip.steps, loss)
             if gossip.world.is_baseline:
                 gossip.log(**own_held_out_loss(trainer, gossip.world.n))
                 return
+            curve.end(gossip.steps)
+            ended_s = time.perf_counter()
             gossip.log(**trainer.evaluate())
             gossip.note(notices=notices)
             if comparison is not None:
                 comparison.keep_own_model()
             gossip.merge(batches=trainer.batches(32), forward=trainer.task.loss)
+            point_s = time.perf_counter() - ended_s  # a point also needs a test and a mean
             metrics = {} if comparison is None else comparison.compare(gossip)
             if me == min(gossip.merged_among):
                 if not config.apart:
                     gossip.log(**(metrics or trainer.evaluate()))
                 trainer.keep()
+            gossip.add_notices(curve.write(gossip.merged_among, gossip.uncounted_mean, point_s))
         if not config.apart:
             _present_result(trainer, gossip.merged_among)
 
@@ -167,8 +176,8 @@ def train(config: Config) -> None:
 def _present_result(trainer: Trainer, merged: list[int]) -> None:
     """Call the task's `present_result`, if this is the first merged worker of its machine."""
     here = world.here()
-    first = min(worker for worker in merged if not here.here or worker in here.here)
-    if hasattr(trainer.task, "present_result") and here.folder is not None and here.me == first:
+    writes = is_first_here(here, merged)
+    if hasattr(trainer.task, "present_result") and here.folder is not None and writes:
         try:
             trainer.task.present_result(trainer.model, here.folder)
         except Exception as error:  # the model is saved, so the run has succeeded

@@ -207,6 +207,9 @@ class Session:
             self._model.load_state_dict(self._unmerged)
             self._unmerged = None
 
+    def begin_measurements(self) -> None:
+        """Leave all further means out of this worker's traffic. All workers have to call it."""
+
     def check_complete_mean(self) -> None:
         """Raise RuntimeFault if a worker exited without taking part in the last `mean` call."""
 
@@ -276,7 +279,7 @@ class PeerSession(Session):
         self._has_common_model = False
         """whether `take_common_model` has replaced this worker's own model"""
         self._rounds = 0
-        """the number of means that were requested"""
+        """the round of the next mean"""
         self._merged = set[int]()
         """the workers in the merge"""
         self._began_s = 0.0
@@ -669,6 +672,9 @@ class PeerSession(Session):
                 f"worker {names} ended without calling gossip.mean(), so there is no mean over all "
                 "merged workers. All workers have to call it"
             )
+
+    def begin_measurements(self) -> None:
+        self._rounds = max(self._rounds, m.MEASUREMENTS.start)
 
     def _request_mean(self, vector: bytes | None, weight: float, show: bool = False) -> None:
         """Ask the communicator for a mean over all workers; of the parameters if `vector` is None.

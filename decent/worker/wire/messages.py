@@ -684,6 +684,10 @@ def message_classes(base: type[Message] = Message) -> list[type[Message]]:
     return found or [base]
 
 
+MEASUREMENTS = range(1 << 37, 1 << 38)
+"""the rounds of means after the merge that only measure the run"""
+
+
 class Packet(NamedTuple):
     """A message and its payload, a 1-D array or None.
 
@@ -706,6 +710,13 @@ class Packet(NamedTuple):
     def nbytes(self) -> int:
         """The size of the payload. Headers are counted where they are encoded."""
         return 0 if self.payload is None else int(self.payload.nbytes)
+
+    @property
+    def counted_bytes(self) -> int:
+        """What the packet adds to a worker's traffic: its payload, unless it measures the run."""
+        if isinstance(self.message, ReduceMessage) and self.message.round in MEASUREMENTS:
+            return 0
+        return self.nbytes
 
     @property
     def damaged(self) -> bool:
