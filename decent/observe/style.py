@@ -164,9 +164,9 @@ def make_logarithmic(axes: Any, name: str) -> None:
     getattr(axes, f"set_{name}scale")("log", nonpositive="mask")
     axis = getattr(axes, f"{name}axis")
     low, high = getattr(axes, f"get_{name}lim")()
-    if high / low < 200:
+    if high / low < 500:
         axis.set_major_locator(LogLocator(subs=(1, 2, 5) if high / low < 30 else (1, 3)))
-    is_plain = high / low < 200 or 1e-3 < low < high < 1e5
+    is_plain = high / low < 500 or 1e-3 < low < high < 1e5
     axis.set_major_formatter("{x:g}" if is_plain else _format_power_of_ten)
     axis.set_minor_formatter(NullFormatter())
 

@@ -212,6 +212,7 @@ SEPARATE = (
             "decent/cli/*.py",
             "decent/compat",
             "decent/observe/terminal",
+            "decent/sweep",
             "tests/formats",
         ),
         packages=("tmux",),

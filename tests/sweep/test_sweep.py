@@ -18,6 +18,7 @@ from cli.conftest import COMMAND, decent
 
 from decent.sweep.file import read_sweep_file
 
+pytestmark = pytest.mark.real
 TASK = '''
 import os, pathlib, time
 import torch

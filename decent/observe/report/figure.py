@@ -222,7 +222,7 @@ def _add_legend(figure: Any, groups: Sequence[Group], methods: Sequence[str]) ->
 
     width, height = figure.get_size_inches()
     has_markers = any(line.get_label() == "_merged" for axes in figure.axes for line in axes.lines)
-    plain = {} if has_markers else {"marker": ""}
+    plain: dict[str, Any] = {} if has_markers else {"marker": ""}
     handles = [Line2D([], [], **_look(k) | plain) for k in range(len(methods))]
     labels = [f"\N{ZERO WIDTH SPACE}{name}" for name in methods]  # a name may begin with _
     for columns in range(len(methods), 0, -1):
@@ -243,7 +243,10 @@ def _add_legend(figure: Any, groups: Sequence[Group], methods: Sequence[str]) ->
         if group.diverged:
             name = ", ".join(filter(None, (group.method, group.case)))
             notes.append(f"{name}: {len(group.diverged)} diverged, not shown.")
-    lines = textwrap.wrap(" ".join(notes), int(width * 18))
+    characters = int(width * 18)
+    if len(" ".join(notes)) <= characters:
+        notes = [" ".join(notes)]
+    lines = [line for note in notes for line in textwrap.wrap(note, characters)]
     if lines:
         figure.supxlabel("\n".join(lines), fontsize=7, color="#444444")
     legend_height = legend.get_window_extent().height / figure.dpi
