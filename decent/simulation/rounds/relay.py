@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from itertools import count
 from typing import ClassVar
 
-import networkx as nx
 import torch
 
 from decent.simulation.rounds.problem import Problem, Round
@@ -49,6 +48,8 @@ class RelaySGD:
 
 def spanning_tree(topology: Topology) -> list[tuple[int, int]]:
     """Return the edges of the shortest paths from a central worker to all others."""
+    import networkx as nx  # late, because it is slow to load
+
     graph = nx.empty_graph(topology.n)
     graph.add_edges_from(
         edge for edge, rate in zip(topology.edges, topology.rates, strict=True) if rate
