@@ -8,9 +8,11 @@ from itertools import count
 from typing import ClassVar
 
 import torch
+from scipy.sparse.csgraph import breadth_first_order, shortest_path
 
 from decent.simulation.rounds.problem import Problem, Round
 from decent.topology import Topology
+from decent.topology.varying import static
 
 
 @dataclass(frozen=True)
@@ -48,10 +50,7 @@ class RelaySGD:
 
 def spanning_tree(topology: Topology) -> list[tuple[int, int]]:
     """Return the edges of the shortest paths from a central worker to all others."""
-    import networkx as nx  # late, because it is slow to load
-
-    graph = nx.empty_graph(topology.n)
-    graph.add_edges_from(
-        edge for edge, rate in zip(topology.edges, topology.rates, strict=True) if rate
-    )
-    return list(nx.bfs_edges(graph, min(nx.center(graph))))
+    graph = static(topology).weights(0)
+    centre = shortest_path(graph, unweighted=True).max(axis=1).argmin()
+    order, parents = breadth_first_order(graph, centre)
+    return [(int(parents[child]), int(child)) for child in order[1:]]
