@@ -139,9 +139,10 @@ def train(config: Config) -> None:
         steps = trainer.plan(config.steps)
         if compares_models(trainer.task) and not config.apart:
             comparison = ModelComparison(trainer)
-        with MeasuredGossip(
+        gossip = MeasuredGossip(
             model, optimizer, steps=steps, samples=samples, batch_size=config.batch_size
-        ) as gossip:
+        )
+        with gossip:
             gossip.keep(trainer=trainer)
             if not gossip.resumed:
                 trainer.skip(gossip.steps)  # not 0 if it has taken over a neighbour's model
