@@ -45,6 +45,7 @@ RUNS = {
     "launch": ["launch", "digits", "-n", "2"],
     "worker": ["worker", "digits", "--place", "0", "-n", "2", "--rendezvous", "127.0.0.1:29400"],
     "simulate": ["simulate", "digits", "-n", "2", "--set", "steps=5"],
+    "sweep": ["sweep", "sweep.toml"],
     "dev chaos": ["dev", "chaos", "digits", "-n", "2"],
     "experts partition": ["experts", "partition", "digits"],
     "experts learn": ["experts", "learn", "photos", "--base", "owner/model"],
@@ -56,9 +57,10 @@ RUNS = {
 
 @pytest.fixture
 def crowded(here: Path) -> Path:
-    """A folder with a model, a file, and a folder that is in use."""
+    """A folder with a model, a sweep, a file, and a folder that is in use."""
     save_file({"w": torch.ones(1)}, "a.safetensors")
     Path("file").write_text("precious")
+    Path("sweep.toml").write_text("[methods.default]")
     Path("used").mkdir()
     Path("used/model").write_text("precious")
     return here

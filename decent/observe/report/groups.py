@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -132,7 +133,7 @@ class Group:
 
 def is_sweep(folder: Path) -> bool:
     """Return whether `decent sweep` has written this folder."""
-    return (folder / SWEEP_FILE).is_file()
+    return os.path.isfile(folder / SWEEP_FILE)  # unlike Path, it accepts names that are too long
 
 
 def read_sweep(folder: Path) -> tuple[list[Group], str]:
