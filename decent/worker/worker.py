@@ -41,6 +41,7 @@ from decent.worker.means.uncalled_means import UncalledMeans
 from decent.worker.pace import AdaptiveMomentum, RateMeter, check_system
 from decent.worker.pairs.exchanges import Exchanges
 from decent.worker.pairs.mixing import ChunkMixer
+from decent.worker.parcels import Parcels
 from decent.worker.peers.departure import LEFT, Departure
 from decent.worker.peers.download import ParameterDownload, send_parameters
 from decent.worker.peers.membership import Membership
@@ -171,6 +172,7 @@ class Worker:
             context, self.identity, self.exchanges, self.reductions, self.run_progress
         )
         self.departure = Departure(context, self.exchanges)
+        self.parcels = Parcels(context, self.peers, slots.array[0])
 
         parts: dict[str, CheckpointedComponent] = {
             "clock": clock,
@@ -350,6 +352,7 @@ class Worker:
         self.membership.poll()
         self._start_due_communication()
         self.exchanges.poll()
+        self.parcels.poll()
         self.departure.poll()
         self.reductions.poll(bool(self.exchanges.open))
 
@@ -363,6 +366,7 @@ class Worker:
             math.inf if self.download is None else self.download.next_s(),
             self.deferred.next_s(),
             self.exchanges.next_s(),
+            self.parcels.next_s(),
             self.departure.next_s(),
             self.membership.beat_at_s,
         )
@@ -435,6 +439,8 @@ class Worker:
             self.exchanges.receive(peer, packet, self._reason_to_decline())
         elif isinstance(message, m.Beat):
             self.membership.on_heartbeat(peer, message)
+        elif isinstance(message, m.ParcelMessage):
+            self.parcels.receive(packet)
         elif isinstance(message, m.Gone):
             self.membership.on_end(peer.id, message.reason)
         elif isinstance(self.means, ContinuousMeans):

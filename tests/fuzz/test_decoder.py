@@ -63,6 +63,8 @@ PACKETS = [
     Packet(m.Read(1, 0, 7, 2, 1.5, True)),
     Packet(m.Values(1, 0, 7, 2, 1.5, m.Mark(9, 0, (4, 3), (77, 5))), BYTES),
     Packet(m.Shown(1, 0, 7, 4, 1.5, 300), VALUES),
+    Packet(m.Parcel(1, 0, 7, 4, 1.5, 99, 300), BYTES),
+    Packet(m.Delivered(1, 0, 7, 4, 1.5)),
     Packet(m.Ready(1, 0, 7, 0, (2, 300))),
     Packet(m.Begin(1, 0, 7, 0, ())),
     Packet(m.Partial(1, 0, 7, 0, (3,), 5, 1.5, 1.0), VALUES),

@@ -21,6 +21,7 @@ Messages are dictionaries. The training process sends {do: …}:
     flush     within_s: send the peers what they lack of the steps so far
     drop      give up what they still lack
     leave     within_s: exchange once more with each neighbour, because the worker leaves
+    exchange  outgoing, senders, label: trade parcels with peers (see `worker.parcels`)
     close     end
 
 The communicator sends:
@@ -34,6 +35,7 @@ The communicator sends:
     held      `base` has the common model
     reclaimed the worker does not use `base` any more
     left      the neighbours with which the last exchange is complete
+    parcels   of each sender; or None and the `awaited` peers, if these take long
     stats     counters, at the end
     error     the error's type, and its text
 """
@@ -70,6 +72,8 @@ from decent.worker.wire.messages import Training
 
 LINGER_S = 10.0
 """how long a worker that has the merged model stays for others that still need it"""
+AWAITED_S = 20.0
+"""after this time training is told whose parcels it waits for, and again each time it has passed"""
 PUBLISH_S = 0.1
 """between two updates of the counters that the training process reads"""
 
@@ -120,6 +124,7 @@ class Communicator:
         self._has_mentioned_drift = False
         self._close_at_s = math.inf
         self._publish_at_s = -math.inf
+        self._name_awaited_at_s = math.inf
         self._drift = DriftTask(self.worker, shared)
         self._demand = ParameterCopyRequests(self.worker, shared)
         self._keep_alive = KeepAlive(self.worker, self.now, self._received_packets, self._flush)
@@ -265,6 +270,8 @@ class Communicator:
                 self._note_new_steps()
                 self._leaving = True
                 self.worker.depart(message["within_s"], self.now())
+            elif message["do"] == "exchange":
+                self._begin_exchange(message)
             elif message["do"] == "close":
                 self._close_at_s = self.now() + LINGER_S
 
@@ -280,6 +287,22 @@ class Communicator:
         number = message["round"]
         self._merges[number] = self.worker.reduce(number, vector, message["weight"], now_s)
         self._send_packets()
+
+    def _begin_exchange(self, message: dict[str, Any]) -> None:
+        self._name_awaited_at_s = self.worker.context.now_s + AWAITED_S
+        self.worker.parcels.begin(message["outgoing"], message["senders"], message["label"])
+        self._send_packets()
+
+    def _deliver_parcels(self, now_s: float) -> None:
+        """Answer an open exchange, or say now and then for whom it waits."""
+        parcels = self.worker.parcels.result()
+        if parcels is not None:
+            self._name_awaited_at_s = math.inf
+            self._send_to_training(parcels=parcels)
+            self._send_packets()  # receipts that were held back
+        elif now_s >= self._name_awaited_at_s:
+            self._name_awaited_at_s = now_s + AWAITED_S
+            self._send_to_training(parcels=None, awaited=self.worker.parcels.awaited)
 
     def _store_training_progress(self, message: dict[str, Any]) -> None:
         self.worker.run_progress.training = msgspec.convert(message["training"], Training)
@@ -323,6 +346,7 @@ class Communicator:
 
     def _report_to_training(self, now_s: float) -> None:
         """Send the training process any pending results, and publish the statistics."""
+        self._deliver_parcels(now_s)
         if self.worker.context.fatal is not None:
             raise self.worker.context.fatal
         if not self._ready and self.worker.ready:

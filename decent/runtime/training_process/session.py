@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, TypeVar, cast
@@ -523,6 +523,24 @@ class PeerSession(Session):
         self._model_sync.pause()
         self._communicator.send(do="lend")
         self._communicator.send(do="meet")
+
+    def exchange(
+        self, outgoing: Mapping[int, bytes], senders: Sequence[int], label: int
+    ) -> dict[int, bytes]:
+        """Send a parcel to each peer in `outgoing`, and wait for one from each of the `senders`.
+
+        Both ends of a parcel give the same `label`. Raises RuntimeFault if any peer is lost.
+        """
+        self._communicator.send(do="exchange", outgoing=outgoing, senders=senders, label=label)
+        answer = self._communicator.wait_for("parcels")
+        if answer["parcels"] is None:
+            while answer["parcels"] is None:
+                doing = f"waiting for worker {' and '.join(map(str, answer['awaited']))}"
+                say(f"worker {self._world.me}: {doing}")
+                self._world.report({"doing": doing})
+                answer = self._communicator.wait_for("parcels")
+            self._world.report({"doing": ""})
+        return dict(answer["parcels"])
 
     def flush(self, within_s: float, overtime_s: float = 0.0) -> None:
         """Start sending the peers all changes that are still unsent (see `Sender.flush`)."""

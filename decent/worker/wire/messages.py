@@ -671,9 +671,33 @@ class Reset(ExchangeMessage, frozen=True):
     generation: Count
 
 
-WithPayload = (Request, Reply, Shown, Partial, Result, Update, Proposal, Values, Mix)
-Coded = (Request, Reply, Partial, Result, Update, Proposal, Values, Mix)
-SideChannel = (Beat, Taken, Status)
+class ParcelMessage(Message, frozen=True):
+    """Base class of the messages of round-based methods (see `worker.parcels`).
+
+    All chunks from one worker to another are numbered in one sequence.
+    """
+
+    chunk: Count
+    asked_s: Real
+
+
+class Parcel(ParcelMessage, frozen=True):
+    """A chunk of a byte string that has `rest` bytes from this chunk on.
+
+    The receiver checks that it has the `label` that it expects.
+    """
+
+    label: Count
+    rest: Count
+
+
+class Delivered(ParcelMessage, frozen=True):
+    """Acknowledges the chunk of a parcel that was sent at `asked_s`."""
+
+
+WithPayload = (Request, Reply, Shown, Partial, Result, Update, Proposal, Values, Mix, Parcel)
+Coded = (Request, Reply, Partial, Result, Update, Proposal, Values, Mix, Parcel)
+SideChannel = (Beat, Taken, Status, Delivered)
 """small messages that measure the round trip. They have their own connection, so that they do not
 wait behind payloads"""
 
