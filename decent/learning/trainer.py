@@ -291,9 +291,13 @@ class Trainer:
         return value
 
     @classmethod
-    def of(cls, config: Config, worker: int, workers: int) -> Trainer:
-        """Return the trainer of `worker` in a run with this configuration."""
-        task = load(config.task.name, config.seed, **config.task.options)
+    def of(cls, config: Config, worker: int, workers: int, task: Task | None = None) -> Trainer:
+        """Return the trainer of `worker` in a run with this configuration.
+
+        It loads the configuration's task, unless it shares the `task` of another trainer.
+        """
+        if task is None:
+            task = load(config.task.name, config.seed, **config.task.options)
         devices = find_devices(config.runtime.device)
         device = devices[worker % len(devices)]
         if config.apart and hasattr(task, "alone"):

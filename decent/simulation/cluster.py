@@ -109,7 +109,8 @@ class Cluster:
     to its next step or to the merge.
 
     Every message is encoded into frames and decoded again, as in a real run. So a message that
-    could not be sent raises a ProtocolError.
+    could not be sent raises a ProtocolError. Without `encodes_heartbeats`, these are handed over
+    as they are, which is faster and has the same result.
     """
 
     def __init__(
@@ -126,8 +127,10 @@ class Cluster:
         make: Callable[[int, int, int | None], Worker] | None = None,
         shares_progress: bool = False,
         on_progress: Callable[[Worker], object] = lambda worker: None,
+        encodes_heartbeats: bool = True,
     ) -> None:
         self._on_progress = on_progress
+        self._not_encoded = () if encodes_heartbeats else (m.Beat, m.DeadWorkers)
         self._shares_progress = shares_progress
         self._followers: dict[int, CatchUpPolicy] = {}
         self.workers = {worker.me: worker for worker in workers}
@@ -330,8 +333,10 @@ class Cluster:
         slots = worker.slots
         run = worker.context.run
         for packet in worker.outbox:
-            encoded = frames.encode(packet, run)  # the payload is not copied
-            decoded = frames.decode(encoded, run, slots.array.dtype, slots.chunk)
+            decoded = packet
+            if not isinstance(packet.message, self._not_encoded):
+                encoded = frames.encode(packet, run)  # the payload is not copied
+                decoded = frames.decode(encoded, run, slots.array.dtype, slots.chunk)
             for time_s in self.network.arrivals(packet, self.now_s):
                 arriving = self.network.carried(decoded)
                 self.at(time_s, partial(self._deliver_packet, arriving, self._generation))

@@ -48,7 +48,11 @@ from decent.worker import Driver, Ledger, Worker
 from decent.worker.wire.messages import Training
 
 REFRESH_S = 0.2
-"""Seconds between two updates of the live view."""
+"""The least seconds between two updates of the live view."""
+VIEW_SHARE = 0.03
+"""The largest share of the time that these updates take, which matters with many workers."""
+STATELESS_TASKS = ("digits", "fashion-mnist", "text", "ridge", "logistic", "consensus")
+"""All workers share one of these. Any other task may keep the state of its worker."""
 METRICS_EVERY = 10
 """Local steps between two lines of a worker's metrics."""
 
@@ -62,8 +66,10 @@ class NetworkRun(SimulatedRun):
         super().__init__(config, out, records)
         self.dynamics = config.make_dynamics()
         n = self.n
-        self.trainers = [Trainer.of(config, me, n) for me in range(n)]
-        self.task = self.trainers[0].task
+        first = Trainer.of(config, 0, n)
+        self.task = first.task
+        shared = self.task if config.task.name in STATELESS_TASKS else None
+        self.trainers = [first, *(Trainer.of(config, me, n, shared) for me in range(1, n))]
         self._layout = Layout.of(self.trainers[0].model)
         check_step_size(self.dynamics, [trainer.optimizer for trainer in self.trainers])
         self.losses = [math.nan] * n
@@ -106,6 +112,7 @@ class NetworkRun(SimulatedRun):
             seed=config.seed,
             shares_progress=config.shares_progress,
             on_progress=self._count_progress,
+            encodes_heartbeats=False,  # they are most of the messages of a large run
         )
 
     def _make_network(self) -> Network:
@@ -178,13 +185,15 @@ class NetworkRun(SimulatedRun):
 
     def train(self, watch: Watch) -> None:
         """Simulate to the end. Raises RuntimeFault if all workers have failed."""
-        shown_s = -math.inf
+        show_at_s = -math.inf
 
         def finished(cluster: Cluster) -> bool:
-            nonlocal shown_s
-            if time.perf_counter() > shown_s + REFRESH_S:
-                shown_s = time.perf_counter()
+            nonlocal show_at_s
+            now_s = time.perf_counter()
+            if now_s > show_at_s:
+                before_s = time.thread_time()
                 watch(self.status())
+                show_at_s = now_s + max(REFRESH_S, (time.thread_time() - before_s) / VIEW_SHARE)
             if cluster.down:  # the others may have waited only for a worker that has failed
                 self._record_due_points()
             return cluster.finished()
@@ -347,11 +356,12 @@ class NetworkRun(SimulatedRun):
         for me in self.alive:
             result = merged if me in among else merges[me].result
             self.cluster.workers[me].slots.array[0] = result
-        trainers = [self.trainers[me] for me in among]
-        return self.writers[among[0]], [
-            WeightedModel(trainer.model, weight, trainer.batches(32), trainer.task.loss)
-            for trainer, weight in zip(trainers, weights, strict=True)
-        ]
+        models = []
+        for me, weight in zip(among, weights, strict=True):
+            trainer = self.trainers[me]
+            batches = trainer.batches(32) if [*trainer.model.buffers()] else None
+            models.append(WeightedModel(trainer.model, weight, batches, trainer.task.loss))
+        return self.writers[among[0]], models
 
     def evaluate_merged(self, model: nn.Module, among: list[int]) -> dict[str, float]:
         """Return the merged model's metrics, and compare it with the others on held-out data."""

@@ -29,6 +29,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -112,9 +113,31 @@ class TreePosition(NamedTuple):
     parent: int | None
     children: list[int]
 
-    @classmethod
-    def of(cls, worker: int, tree: Tree) -> TreePosition:
-        return cls(tree[worker], [child for child, parent in tree.items() if parent == worker])
+
+@dataclass(frozen=True)
+class _TreeChoice:
+    """The arguments of `spanning_trees`. Topologies are compared by `id`, which costs nothing."""
+
+    topology: Topology = field(compare=False)
+    topology_id: int
+    dead: tuple[int, ...]
+    most: int
+    slow: tuple[m.Pair, ...]
+
+
+@lru_cache(maxsize=4)
+def _trees_with_children(choice: _TreeChoice) -> list[tuple[Tree, dict[int | None, list[int]]]]:
+    """Return the `spanning_trees`, each with the children of its workers.
+
+    They are cached, because all workers of a simulation and all their means need the same.
+    """
+    found = []
+    for tree in spanning_trees(choice.topology, {*choice.dead}, choice.most, {*choice.slow}):
+        children: dict[int | None, list[int]] = {}
+        for child, parent in tree.items():
+            children.setdefault(parent, []).append(child)
+        found.append((tree, children))
+    return found
 
 
 @dataclass(eq=False)
@@ -164,8 +187,7 @@ class TreeAllReduce:
     def _use_tree(self, dead: tuple[int, ...]) -> None:
         """Restart the all-reduce on spanning trees without the workers `dead`."""
         self.dead = dead
-        trees = spanning_trees(self.topology, dead, self.limits.trees)
-        self._places = [TreePosition.of(self.me, tree) for tree in trees]
+        self._places = self._find_places(slow=())
         self.parent, self.children = self._places[0]
         self._slow: tuple[m.Pair, ...] = ()  # the edges that `_places` avoid
         self._begun = False
@@ -179,8 +201,13 @@ class TreeAllReduce:
         """Choose the trees of the chunks again, before the first chunk is sent."""
         if slow != self._slow and not self._begun:
             self._slow = slow
-            trees = spanning_trees(self.topology, self.dead, self.limits.trees, {*slow})
-            self._places = [TreePosition.of(self.me, tree) for tree in trees]
+            self._places = self._find_places(slow)
+
+    def _find_places(self, slow: tuple[m.Pair, ...]) -> list[TreePosition]:
+        """Return this worker's place in each of the trees that avoid the `slow` edges."""
+        choice = _TreeChoice(self.topology, id(self.topology), self.dead, self.limits.trees, slow)
+        trees = _trees_with_children(choice)
+        return [TreePosition(tree[self.me], [*below.get(self.me, ())]) for tree, below in trees]
 
     def _expect_result(self, dead: tuple[int, ...], source: int | None = None) -> None:
         """Reset the buffers to receive the mean of all workers except `dead`. If `source` is given,
