@@ -297,6 +297,7 @@ run = option_group(
     folder,
     settings,
     averaging,
+    option_for_setting("method.name", metavar="NAME"),
     seed,
     option_for_setting("batch_size", metavar="N"),
     option_for_setting("exchange.bandwidth", metavar="RATE"),

@@ -17,7 +17,6 @@ from decent.cli.options import FILE, RunOptions
 @click.command(short_help="Simulate a run on this machine.")
 @click.argument("targets", nargs=-1, metavar="[NAME] [CONFIG.toml]")
 @options.run
-@options.option_for_setting("method.name", metavar="NAME")
 @click.option(
     "--checkpoint-every",
     type=click.FloatRange(min=0, min_open=True),

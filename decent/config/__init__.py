@@ -119,11 +119,11 @@ class DynamicsTable(NamedChoice, frozen=True):
 
 
 class Method(NamedChoice, frozen=True):
-    """How `decent simulate` carries out a run."""
+    """A round-based method, or how `decent simulate` carries out a run."""
 
     name: str = "network"
-    """How to simulate: "network" models the links, and "ideal" has instant exchanges. You can also
-    name a round-based method, such as "dpsgd"."""
+    """A round-based method, such as "dpsgd" or your own. Otherwise "network" runs the `averaging`,
+    and "ideal" simulates it with instant exchanges."""
     rounds: Literal["static", "random_matching", "one_peer_exponential"] = "static"
     """The graph of a round-based method: "static", "random_matching" or "one_peer_exponential"."""
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from decent.config import Config, DynamicsTable, MergeTable
+from decent.config import Config, DynamicsTable, MergeTable, Method
 from decent.errors import DecentError
 from decent.files.records import Figures, Outcome, Status
 from decent.files.run_folder import RunFolder
@@ -50,6 +50,7 @@ def _baseline_config(config: Config, run_s: float) -> Config:
     return replace(
         config.without_exchanges(),
         dynamics=DynamicsTable(name="gossip"),
+        method=Method(),
         merge=MergeTable(name="apart"),
         work=replace(config.work, data="private", until=until),
         runtime=replace(config.runtime, tracker=None, record=False),

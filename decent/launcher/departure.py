@@ -33,8 +33,18 @@ def ask_to_finish(folder: Path) -> None:
 
     Raises ConfigError if no run is active there.
     """
-    for worker in _worker_states(folder):
+    workers = _worker_states(folder)
+    _check_not_round_based(configs.load(RunFolder(folder).config))
+    for worker in workers:
         RunFolder(folder).worker(worker).finish.touch()
+
+
+def _check_not_round_based(config: configs.Config) -> None:
+    if config.method.name not in ("network", "ideal"):
+        raise ConfigError(
+            f"the round-based method {config.method.name} needs every worker in every round",
+            remedy="let the run end, or stop it with Ctrl-C",
+        )
 
 
 def wait_for_end(folder: Path) -> Path | None:
@@ -57,6 +67,7 @@ def ask_to_leave(folder: Path, workers: Sequence[int] = ()) -> list[int]:
     files = RunFolder(folder)
     here = [*_worker_states(folder)]
     config = configs.load(files.config)
+    _check_not_round_based(config)
     if config.apart or config.runtime.gpus_per_worker > 1:
         raise ConfigError(
             "cannot leave a run whose workers train independently or use several GPUs each",

@@ -31,6 +31,7 @@ from decent.inputs import toml, trust
 from decent.inputs.script import NONE, Script
 from decent.launcher.machine.stored import best_cut, checkpoints_in_cut
 from decent.launcher.stored_models import read_stored
+from decent.merge import check_works_over_network
 from decent.runtime.shared import checkpoint_files
 from decent.runtime.shared.checkpoint_files import Checkpoints
 from decent.system.files import belongs_to_user
@@ -48,13 +49,36 @@ NOT_STORED = ("script", "chunk_kib", "spans", "returning", "damaged", "shared_na
 
 
 def check_not_simulated(config: Config) -> None:
-    """Raise ConfigError if `config` describes a simulation that real processes cannot run."""
-    if config.method.name != "network":
+    """Raise ConfigError if real processes cannot run the method of `config` with its settings."""
+    name = config.method.name
+    if name == "network":
+        return
+    if name == "ideal":
         raise ConfigError(
-            f"method.name = {config.method.name!r} is a simulation method, which real processes "
-            "cannot run",
+            f"method.name = {name!r} is a simulation method, which real processes cannot run",
             remedy="simulate the run, by decent simulate, or remove method.name",
         )
+    runtime = config.runtime
+    needs_all = "needs every worker in every round"
+    no_checkpoints = "has no checkpoints"
+    conflicts = (
+        (config.script.is_set, "trains a task", "the script"),
+        (runtime.min_workers is not None, needs_all, "--invite and --min-workers"),
+        (runtime.restarts, needs_all, "--restarts"),
+        (config.work.shared is True, needs_all, "work.shared"),
+        (config.work.until is not None, "makes all its steps", "--for and --until"),
+        (runtime.checkpoint_every, no_checkpoints, "--checkpoint-every"),
+        (runtime.checkpoint_s, no_checkpoints, "runtime.checkpoint_s"),
+        (runtime.record, "cannot be recorded", "--record"),
+        (config.merge.name == "apart", "ends with a merge", 'merge = "apart"'),
+    )
+    for is_set, reason, setting in conflicts:
+        if is_set:
+            raise ConfigError(
+                f"the round-based method {name} {reason}",
+                remedy=f"leave out {setting}, or the method",
+            )
+    check_works_over_network(config.make_merge())
 
 
 class RunRecord(Strict, frozen=True):
@@ -275,6 +299,11 @@ def prepare_resume(out: Path, restarts: int = 0, told: bool = False) -> RunRecor
     config = read_configuration(out)
     check_trusted(out, with_local_script(out, config))
     check_unchanged(out, config)
+    if config.method.name not in ("network", "ideal"):
+        raise ConfigError(
+            f"{out}: the round-based method {config.method.name} has no checkpoints",
+            remedy="start the run again",
+        )
     topology_workers = config.make_topology().n
     if run.workers != topology_workers:
         raise ConfigError(

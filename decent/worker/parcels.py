@@ -104,6 +104,7 @@ class Parcels:
         self._context = context
         self._peers = peers
         self._model_bytes = model.nbytes
+        self._value_bytes = model.itemsize
         self._chunk_bytes = context.limits.chunk * model.itemsize
         self._room = max(LEAST_ROOM, STORED_MODELS * model.nbytes)
         self._outgoing: dict[int, Outgoing] = {}
@@ -145,6 +146,9 @@ class Parcels:
         parcels = {peer: self._incoming[peer].take() for peer in senders}
         for peer in senders:
             self._confirm(peer)
+        received = sum(map(len, parcels.values()))
+        self._context.stats.answered += received / self._model_bytes
+        self._context.stats.values_mixed += received // self._value_bytes
         return parcels
 
     def poll(self) -> None:

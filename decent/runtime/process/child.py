@@ -31,7 +31,7 @@ from decent.errors import (
 from decent.files import streams
 from decent.files.run_folder import RunFolder
 from decent.files.worker_log import LOG_VARIABLE, say
-from decent.inputs import credentials
+from decent.inputs import credentials, finder
 from decent.inputs.script import IN_WORKER
 from decent.learning import Trainer
 from decent.learning.held_out import compares_models
@@ -56,6 +56,8 @@ from decent.system import helper
 from decent.system.files import BINARY, NO_LINKS
 from decent.system.locks import FamilyLock
 
+ROUND_BASED = "decent.simulation.rounds.launched:training"
+"""replaces `_local_steps` for a round-based method; it is in a folder above this one"""
 LOG_LOCK_S = 30.0
 """how long to wait for an earlier process of this worker to end"""
 NO_PROCESS_GROUP = "MASTER_ADDR expected", "process group has not been initialized"
@@ -135,24 +137,12 @@ def train(config: Config) -> None:
     with collecting_warnings() as notices:
         trainer = Trainer.of(config, me, config.make_topology().n)
         world.here().report({"doing": ""})
-        model, optimizer, samples = trainer.model, trainer.optimizer, trainer.samples
-        steps = trainer.plan(config.steps)
         if compares_models(trainer.task) and not config.apart:
             comparison = ModelComparison(trainer)
-        gossip = MeasuredGossip(
-            model, optimizer, steps=steps, samples=samples, batch_size=config.batch_size
-        )
-        with gossip:
-            gossip.keep(trainer=trainer)
-            if not gossip.resumed:
-                trainer.skip(gossip.steps)  # not 0 if it has taken over a neighbour's model
-            curve = CurveRecorder(trainer, config, steps, gossip.sent_bytes, gossip.exchanges)
-            curve.begin(gossip.steps, gossip.own_steps)
-            for step in gossip.range():
-                trainer.steps = step
-                loss = trainer.step()
-                gossip.step(loss=loss)
-                curve.after_step(gossip.steps, loss)
+        training = _local_steps
+        if config.method.name != "network":
+            training = finder.load_object(ROUND_BASED, ConfigError)
+        with training(config, trainer) as (gossip, curve):
             if gossip.world.is_baseline:
                 gossip.log(**own_held_out_loss(trainer, gossip.world.n))
                 return
@@ -172,6 +162,32 @@ def train(config: Config) -> None:
             gossip.add_notices(curve.write(gossip.merged_among, gossip.uncounted_mean, point_s))
         if not config.apart:
             _present_result(trainer, gossip.merged_among)
+
+
+@contextlib.contextmanager
+def _local_steps(
+    config: Config, trainer: Trainer
+) -> Iterator[tuple[MeasuredGossip, CurveRecorder]]:
+    """Make all steps of `trainer`. Yield the open `Gossip`, before its merge, and the curve."""
+    steps = trainer.plan(config.steps)
+    with MeasuredGossip(
+        trainer.model,
+        trainer.optimizer,
+        steps=steps,
+        samples=trainer.samples,
+        batch_size=config.batch_size,
+    ) as gossip:
+        gossip.keep(trainer=trainer)
+        if not gossip.resumed:
+            trainer.skip(gossip.steps)  # not 0 if it has taken over a neighbour's model
+        curve = CurveRecorder(trainer, config, steps, gossip.sent_bytes, gossip.exchanges)
+        curve.begin(gossip.steps, gossip.own_steps)
+        for step in gossip.range():
+            trainer.steps = step
+            loss = trainer.step()
+            gossip.step(loss=loss)
+            curve.after_step(gossip.steps, loss)
+        yield gossip, curve
 
 
 def _present_result(trainer: Trainer, merged: list[int]) -> None:

@@ -307,6 +307,10 @@ class Checkpointer:
             "progress": self._progress(),
         }
 
+    def disable(self) -> None:
+        """Take no further checkpoint, not even at a stop signal."""
+        self._session = None
+
     def close(self) -> None:
         """Wait until the latest checkpoint is written."""
         self._writer.wait()

@@ -22,6 +22,7 @@ import numpy as np
 from torch import nn
 from torch.optim import Optimizer
 
+from decent.config import Config
 from decent.config.averaging import Averaging
 from decent.dynamics import Dynamics
 from decent.errors import ConfigError, ModelError
@@ -37,7 +38,7 @@ from decent.runtime.training_process.lifecycle.control import StopRequestPoller
 from decent.runtime.training_process.lifecycle.merger import Merger
 from decent.runtime.training_process.lifecycle.reporter import Reporter
 from decent.runtime.training_process.lifecycle.state import WorkerSettings, WorkerState
-from decent.runtime.training_process.method import choose_merge, choose_method
+from decent.runtime.training_process.method import ExchangeMethod, choose_merge, choose_method
 from decent.runtime.training_process.session import Session
 from decent.runtime.world import World, resolve
 from decent.topology import Topology
@@ -99,7 +100,7 @@ class Gossip:
         self._phase = world.add_gossip()
         optimizers = unwrap_optimizers(optimizer)
         chosen_merge = choose_merge(world.config, merge)
-        method = choose_method(world.config, averaging, topology, schedule, dynamics)
+        method = self._choose_method(world.config, averaging, topology, schedule, dynamics)
         if topology is None and averaging is not None and self.topology.n > 1:
             topology = method.config.make_topology(steps)  # a method has its own graph and rate
             self.topology = topology
@@ -373,7 +374,11 @@ class Gossip:
     def _while_waiting(self) -> None:
         self._control.poll_while_waiting()
 
-    # `AttachedGossip` overrides these two
+    # subclasses override these
+
+    def _choose_method(self, config: Config, *arguments: Any) -> ExchangeMethod:
+        """Return how to average, given the `arguments` averaging, topology, schedule, dynamics."""
+        return choose_method(config, *arguments)
 
     def _restore_checkpoint(self) -> None:
         """Load the checkpoint, if this process resumes from one."""

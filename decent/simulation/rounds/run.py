@@ -44,6 +44,46 @@ def mixing_matrices(config: Config, topology: Topology) -> Varying:
     return varying.static(topology)
 
 
+def check_averaging(config: Config) -> None:
+    """Raise ConfigError if the setting `averaging` contradicts the chosen method."""
+    averaging = round_names.method_labels(config)["averaging"]
+    is_set = "averaging" not in config.defaulted
+    if is_set and config.method.name in rounds.METHODS and config.averaging != averaging:
+        raise ConfigError(
+            f'averaging = "{config.averaging}", but the method {config.method.name!r} has the '
+            f'averaging "{averaging}"',
+            remedy="remove averaging",
+            key="averaging",
+            value=config.averaging,
+        )
+
+
+def summarise_graph(config: Config, problem: Problem, models_per_step: float) -> TopologySummary:
+    """Summarise the graph that the method has used, and the models sent per step.
+
+    χ₁ and χ₂ are None: they depend on edge rates, which no round-based method follows.
+    """
+    name = round_names.graph_of_method(config)
+    if name is None:
+        edges = len(problem.topology.edges)
+    elif name == "one_peer_exponential":
+        period = range(problem.n.bit_length())
+        edges = len({edge for k in period for edge in problem.mixing.edges(k)})
+    elif name == "arcs":
+        edges = len(round_names.arcs_of(config))
+    else:
+        edges = problem.n * (problem.n - 1) // 2
+    return {
+        "name": round_names.method_labels(config)["graph"],
+        "family": name or problem.topology.family,
+        "n": problem.n,
+        "edges": edges,
+        "chi_1": None,
+        "chi_2": None,
+        "models_per_step": models_per_step,
+    }
+
+
 class WatchedProblem(Problem):
     """A problem that notes which of its attributes a method has `asked` for."""
 
@@ -71,7 +111,7 @@ class RoundsRun(StackedRun):
                 f"simulation.replicas = {self.replicas} is not possible with a round-based method",
                 remedy="run it with several seeds instead",
             )
-        self._check_averaging()
+        check_averaging(config)
         self.method = rounds.get(config.method.name, **config.method.options)
         points = self.initial_points().contiguous()
         step_from_theory = hasattr(self.objective, "mu") and config.optimizer is None
@@ -92,20 +132,6 @@ class RoundsRun(StackedRun):
             has_common_start=config.init == "common",
         )
         self.latest = Round(points, 0, 0)
-
-    def _check_averaging(self) -> None:
-        """Raise ConfigError if the setting `averaging` contradicts the chosen method."""
-        config = self.config
-        averaging = round_names.method_labels(config)["averaging"]
-        is_set = "averaging" not in config.defaulted
-        if is_set and config.method.name in rounds.METHODS and config.averaging != averaging:
-            raise ConfigError(
-                f'averaging = "{config.averaging}", but the method {config.method.name!r} has the '
-                f'averaging "{averaging}"',
-                remedy="remove averaging",
-                key="averaging",
-                value=config.averaging,
-            )
 
     def _local_optimizer(self, points: Tensor) -> LocalOptimizer:
         self._uses_optimizer = True
@@ -139,37 +165,16 @@ class RoundsRun(StackedRun):
         return {
             **super().details(),
             "unused": self._unused_keys(),
-            "topology": self._summarise_graph(),
+            "topology": summarise_graph(self.config, self.problem, self._models_per_step()),
             "notices": [BYPASSED] if self._bypasses else [],
         }
 
-    def _summarise_graph(self) -> TopologySummary:
-        """Summarise the graph that the method has used, and the models sent per step.
-
-        χ₁ and χ₂ are None: they depend on edge rates, which no round-based method follows.
-        """
-        name = round_names.graph_of_method(self.config)
-        if name is None:
-            edges = len(self.topology.edges)
-        elif name == "one_peer_exponential":
-            period = range(self.n.bit_length())
-            edges = len({edge for k in period for edge in self.problem.mixing.edges(k)})
-        elif name == "arcs":
-            edges = len(round_names.arcs_of(self.config))
-        else:
-            edges = self.n * (self.n - 1) // 2
+    def _models_per_step(self) -> float:
+        """Return how many models a worker has sent for each of its steps."""
         models = 2 * self.latest.messages / self.n
         if self.curve and "bytes" in self.curve[-1]:
             models = self.curve[-1]["bytes"] / self._model_bytes
-        return {
-            "name": round_names.method_labels(self.config)["graph"],
-            "family": name or self.topology.family,
-            "n": self.n,
-            "edges": edges,
-            "chi_1": None,
-            "chi_2": None,
-            "models_per_step": models / (self.latest.gradients or 1),
-        }
+        return models / (self.latest.gradients or 1)
 
     def _unused_keys(self) -> list[str]:
         """Return the keys for those parts of its problem that the method has never asked for."""

@@ -1,0 +1,199 @@
+"""One worker's part of a round-based method, in a real process.
+
+A `Gossip` without a schedule connects all workers, reports the status, and does the final merge.
+The method runs on this worker's row, and its messages travel as parcels of that connection.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from itertools import combinations
+from typing import Any
+
+import msgspec
+import torch
+from torch import Tensor
+
+from decent import dynamics
+from decent.config import Config
+from decent.errors import ConfigError
+from decent.files.worker_log import say
+from decent.learning import Trainer
+from decent.learning.local_optimizer import LocalOptimizer, make_local_optimizer
+from decent.learning.objective import Objective
+from decent.learning.trainer import torch_seed
+from decent.model.vector import Layout, load_vector, to_vector
+from decent.runtime.process.curve import CurveRecorder, MeasuredGossip
+from decent.runtime.training_process.method import ExchangeMethod
+from decent.runtime.training_process.session import PeerSession
+from decent.schedule import Never
+from decent.simulation import round_names, rounds
+from decent.simulation.rounds.problem import Method, Problem, rounds_to_record
+from decent.simulation.rounds.real import RealChannel
+from decent.simulation.rounds.run import check_averaging, mixing_matrices, summarise_graph
+from decent.simulation.rounds.trial import check_own_row
+from decent.topology import Topology
+from decent.worker import codecs
+
+
+@contextmanager
+def training(config: Config, trainer: Trainer) -> Iterator[tuple[MeasuredGossip, CurveRecorder]]:
+    """Run all rounds of `config.method`. Yield the open `Gossip`, before its merge, and the curve.
+
+    Raises ConfigError for a method that needs the rows of all workers, and RuntimeFault if a worker
+    is lost or the method diverges.
+    """
+    check_averaging(config)
+    if trainer.recipe is not None and trainer.recipe.ema:
+        raise ConfigError(
+            "a round-based method keeps no moving average of the weights",
+            remedy="remove optimizer.ema",
+        )
+    topology = config.make_topology()
+    start = torch.from_numpy(to_vector(trainer.model))[None]
+    make = partial(rounds.get, config.method.name, **config.method.options)
+    method = make()
+    if config.method.name not in rounds.METHODS:
+        mixing = mixing_matrices(config, topology)
+        check_own_row(make, trainer.worker, topology, mixing, config.steps, start.dtype)
+    with RoundsGossip(config, trainer, topology) as gossip:
+        codec = codecs.get(**msgspec.structs.asdict(config.exchange))
+        channel = RealChannel(trainer.worker, topology.n, codec, gossip.exchange)
+        problem = _make_problem(config, trainer, topology, start, channel)
+        yield gossip, _run_rounds(config, trainer, gossip, method, problem)
+
+
+def _make_problem(
+    config: Config, trainer: Trainer, topology: Topology, start: Tensor, channel: RealChannel
+) -> Problem:
+    """Return the problem of the simulation, with only this worker's row."""
+    objective: Objective
+    if hasattr(trainer.task, "objective"):
+        objective = trainer.task.objective(topology.n)
+        samples = getattr(objective, "samples", [1] * topology.n)[trainer.worker]
+    else:
+        objective = TrainerObjective(trainer, topology.n)
+        samples = trainer.samples
+    weights = channel.gather(config.make_merge().weight(samples))
+    step_from_theory = hasattr(objective, "mu") and config.optimizer is None
+    return Problem(
+        objective,
+        mixing_matrices(config, topology),
+        topology,
+        start,
+        optimizer=None if step_from_theory else partial(OwnOptimizer, trainer, start),
+        weights=None if len({*weights}) == 1 else torch.tensor(weights, dtype=torch.float64),
+        channel=channel,
+        has_common_start=config.init == "common",
+    )
+
+
+def _run_rounds(
+    config: Config, trainer: Trainer, gossip: RoundsGossip, method: Method, problem: Problem
+) -> CurveRecorder:
+    """Run `method` to its end, with the trainer's model at the latest round. Return the curve."""
+    channel = problem.channel
+    assert isinstance(channel, RealChannel)
+    curve = CurveRecorder(
+        trainer,
+        config,
+        config.steps,
+        sent_bytes=lambda: float(channel.bytes[channel.me]),
+        exchanges=lambda: latest.messages / problem.n,
+    )
+    torch.default_generator.manual_seed(torch_seed(config.seed, "rounds"))  # the same at all
+    for number, latest in enumerate(rounds_to_record(method, problem, config.steps)):
+        load_vector(trainer.model, latest.points[0].numpy(force=True))
+        if not number:
+            curve.begin(0, 0)
+        while gossip.steps + 1 <= min(latest.gradients, config.steps):
+            gossip.step(**({} if problem.loss is None else {"loss": problem.loss}))
+            curve.after_step(gossip.steps, math.nan if problem.loss is None else problem.loss)
+    models = sum(channel.gather(channel.bytes[channel.me])) / problem.n / problem.start.nbytes
+    gossip.note(topology=summarise_graph(config, problem, models / latest.gradients))
+    channel.end()
+    gossip.sync()
+    return curve
+
+
+class RoundsGossip(MeasuredGossip):
+    """A `Gossip` between any two workers of `topology`, which only carries parcels and merges."""
+
+    def __init__(self, config: Config, trainer: Trainer, topology: Topology) -> None:
+        edges = tuple(combinations(range(topology.n), 2))
+        super().__init__(
+            trainer.model,
+            trainer.optimizer,
+            topology=replace(topology, edges=edges, rates=(1.0,) * len(edges), links=None),
+            steps=config.steps,
+            samples=trainer.samples,
+            batch_size=config.batch_size,
+        )
+        self._state.checkpointer.disable()  # the state of a method is in its local variables
+
+    def exchange(
+        self, outgoing: Mapping[int, bytes], senders: Sequence[int], label: int
+    ) -> dict[int, bytes]:
+        """Send the `outgoing` parcels, and wait for one from each of the `senders`."""
+        assert isinstance(self._session, PeerSession)
+        return self._session.exchange(outgoing, senders, label)
+
+    def sync(self) -> None:
+        """Give the communicator the model's present parameters."""
+        self._session.sync()
+
+    def _choose_method(self, config: Config, *_: Any) -> ExchangeMethod:
+        names = round_names.method_labels(config)
+        return ExchangeMethod(Never(), dynamics.get("gossip"), codecs.Codec(), names, config)
+
+    def _end_script(self) -> None:
+        """Go on after `decent finish`, because the workers would stop in different rounds."""
+        if not self._is_overdue:
+            self._is_overdue = True
+            say(f"worker {self.world.me}: a round-based method cannot finish early")
+
+
+class TrainerObjective(Objective):
+    """The loss of one worker of `n`, on the model and the batches of its `trainer`."""
+
+    def __init__(self, trainer: Trainer, n: int) -> None:
+        layout = Layout.of(trainer.model)
+        self.n = n
+        self.size = layout.numel
+        self.dtype = getattr(torch, layout.dtype)
+        self._trainer = trainer
+        self._parameters = [trainer.model.get_parameter(name) for name in layout.names]
+
+    def gradients(self, points: Tensor, workers: Tensor, drawn: Tensor) -> tuple[Tensor, Tensor]:
+        trainer = self._trainer
+        load_vector(trainer.model, points[0].numpy(force=True))
+        trainer.model.zero_grad()
+        total = 0.0
+        with torch.random.fork_rng([]):  # dropout must not draw from the method's generator
+            seed = torch_seed(trainer.seed, "torch", trainer.worker, trainer.steps)
+            torch.default_generator.manual_seed(seed)
+            for _ in range(trainer.parts):
+                loss = trainer.task.loss(trainer.model, trainer.next_batch()) / trainer.parts
+                loss.backward()  # type: ignore[no-untyped-call]
+                total += loss.item()
+        trainer.steps += 1
+        parts = [
+            torch.zeros_like(each) if each.grad is None else each.grad for each in self._parameters
+        ]
+        gradient = torch.cat([part.reshape(-1).to(points) for part in parts])
+        return gradient[None], points.new_tensor([total])
+
+
+class OwnOptimizer(LocalOptimizer):
+    """The optimizer of `trainer` for rows such as `like`, with the state of only one worker."""
+
+    def __init__(self, trainer: Trainer, like: Tensor) -> None:
+        self._optimizer = make_local_optimizer(trainer.optimizer, 1, like, trainer.recipe)
+        self.state = self._optimizer.state
+
+    def displacement(self, gradients: Tensor, workers: Tensor, points: Tensor) -> Tensor:
+        return self._optimizer.displacement(gradients, torch.zeros_like(workers), points)
