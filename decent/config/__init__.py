@@ -94,11 +94,12 @@ class TopologyTable(Strict, frozen=True):
     rate: Positive | Literal["auto", "own"] = "auto"
     """Average number of models that a worker sends per step. "auto" is 0.04, but at least 16 models
     per run, and at most 60 for "once". For gossip in one bit it is as many as the links and
-    processors carry, up to 4. "own" uses the topology file's rates."""
+    processors carry, up to 4. "own" uses the topology file's rates. Round-based
+    methods have no rate."""
     models: Positive | None = None
     """Average number of models that a worker sends per run. Overrides `rate`."""
     seed: Whole = 0
-    """Seed for random graphs."""
+    """Seed for random graphs, and for the rounds "random_matching"."""
     options: dict[str, Any] = {}
 
 
@@ -107,7 +108,7 @@ class ScheduleTable(NamedChoice, frozen=True):
 
     name: str = "auto"
     """The schedule: "continuous", "everyone", "poisson", "periodic", "one_peer", "window", "never",
-    or your own."""
+    or your own. Round-based methods have none."""
 
 
 class DynamicsTable(NamedChoice, frozen=True):
@@ -115,7 +116,7 @@ class DynamicsTable(NamedChoice, frozen=True):
 
     name: str = "auto"
     """The update rule: "gossip", "a2cid2", "dadao", "scaffnew", "diloco", "noloco", "gasloc", or
-    your own."""
+    your own. Round-based methods have none."""
 
 
 class Method(NamedChoice, frozen=True):
@@ -125,7 +126,8 @@ class Method(NamedChoice, frozen=True):
     """A round-based method, such as "dpsgd" or your own. Otherwise "network" runs the `averaging`,
     and "ideal" simulates it with instant exchanges."""
     rounds: Literal["static", "random_matching", "one_peer_exponential"] = "static"
-    """The graph of a round-based method: "static", "random_matching" or "one_peer_exponential"."""
+    """The graph of a round-based method that mixes with a matrix, such as "dpsgd": "static",
+    "random_matching" or "one_peer_exponential"."""
 
 
 class MergeTable(Strict, frozen=True):
@@ -136,7 +138,7 @@ class MergeTable(Strict, frozen=True):
     needs the schedule "never"."""
     of: Literal["x", "rest"] = "x"
     """Which parameters to merge: the current ones ("x"), or those at which momentum would come to
-    "rest"."""
+    "rest". Only for dynamics with momentum, such as "a2cid2"."""
     norm_statistics: Literal["average", "recalibrate", "local"] = "recalibrate"
     """What to do with batch and instance norm statistics: "recalibrate" them on the merged model,
     "average" them, or keep them "local"."""
@@ -144,9 +146,11 @@ class MergeTable(Strict, frozen=True):
     """Whether to "average" frozen parameters and other floating-point buffers, or keep them
     "local"."""
     alone: bool = False
-    """Let a worker succeed even if it has reached no peer."""
+    """Let a worker succeed even if it has reached no peer. Not for ideal and round-based
+    methods."""
     base: bool = False
-    """Save the initial parameters as initial.safetensors, for `decent merge --base`."""
+    """Save the initial parameters as initial.safetensors, for `decent merge --base`. Only in real
+    runs."""
     options: dict[str, Any] = {}
 
 
@@ -155,10 +159,10 @@ class WorkTable(Strict, frozen=True):
 
     shared: bool | Literal["auto"] = "auto"
     """Let slow workers do less, so that all finish together. "auto" is true unless `averaging` is
-    "pairs"."""
+    "pairs". Not for ideal and round-based methods."""
     data: Literal["auto", "same", "private"] = "auto"
     """Whether workers have the "same" data or "private" data. "auto" is "private" for tasks, and if
-    `decent.shard` finds different data."""
+    `decent.shard` finds different data. Not for ideal and round-based methods."""
     batches: Literal["auto", "whole"] = "auto"
     """Whether the workers of an unchanged script divide each batch ("auto") or take "whole"
     batches."""
@@ -178,16 +182,19 @@ class ExchangeTable(Strict, frozen=True):
     share: Fraction = 0.1
     """Fraction of the values that "topk" sends."""
     bits: Annotated[int, Meta(ge=0, le=8)] = 0
-    """Bits per value for "topk", from 2 to 8. 0 means full precision."""
+    """Bits per value for "topk", from 2 to 8. 0 means full precision. Not for round-based
+    methods."""
     block: Count = 256
     """Number of values that share a scale in "int8"."""
     bandwidth: Rate | None = None
     """Upload limit per worker and second, such as "20Mbit" or "2.5MB". Headers do not count."""
     clip: Amount = 0.0
     """Clipping radius against faulty workers; 0 turns it off. It limits how far a pairwise exchange
-    moves a model. Whole means give less weight to models outside it."""
+    moves a model. Whole means give less weight to models outside it. Not for ideal and round-based
+    methods."""
     max_open: Count = 4
-    """Maximum number of exchanges in flight per worker."""
+    """Maximum number of exchanges of whole models in flight per worker. Not for ideal and
+    round-based methods."""
 
 
 class RuntimeTable(Strict, frozen=True):
@@ -271,15 +278,16 @@ class SimulationTable(Strict, frozen=True):
     """Number of points of the curve after its start. "auto" is 100; in network simulations it is
     10, or fewer if measuring is slow."""
     device: str = "cpu"
-    """Device for ideal simulations."""
+    """Device for ideal simulations. Network simulations use `runtime.device`."""
     step_s: Positive = 0.1
     """Average seconds per training step."""
     step_spread: Spread = 0.0
     """Standard deviation of log step time between workers."""
     step_jitter: Spread = 0.1
-    """Standard deviation of log step time within one worker."""
+    """Standard deviation of log step time within one worker, if steps are "paced"."""
     latency_s: Annotated[float, Meta(ge=0, le=1e12)] = 0.01
-    """One-way latency of a link, in seconds."""
+    """One-way latency of a link, in seconds. Like the next three keys, it is not for ideal
+    simulations, and a topology file's own value comes first."""
     bandwidth_mbps: Annotated[float, Meta(gt=0)] | None = None
     """Bandwidth of a link, in Mbit/s."""
     jitter: Spread = 0.0
@@ -299,7 +307,7 @@ class Config(Strict, frozen=True):
     steps: Whole = 1000
     """Number of training steps of the fastest worker."""
     batch_size: Count = 16
-    """Batch size of each worker."""
+    """Batch size of each worker. Convex tasks have exact gradients instead."""
     init: Literal["common", "own"] = "common"
     """Whether workers start from "common" parameters or from their "own"."""
     averaging: Averaging | None = None
