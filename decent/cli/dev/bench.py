@@ -144,6 +144,13 @@ measurement(
     click.Option(
         ["--most"], type=COUNT, help="Also measure how time grows, from 64 workers to this number."
     ),
+    click.Option(
+        ["--simulators"],
+        type=COUNT,
+        multiple=True,
+        help="Instead, measure time and memory of network, ideal, dpsgd and a plain loop on a ring "
+        "of this many workers.  Repeatable.",
+    ),
     progress=True,
 )
 measurement(

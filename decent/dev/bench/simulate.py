@@ -7,24 +7,32 @@
     the
                 same number of samples: all of them in one batch, or one worker's batch at a time.
     growth      the time of an event as the number of workers grows, if asked for
+    simulators  instead of all these, if asked for: whole runs of `network`, `ideal` and `dpsgd` on
+                a ring, next to a plain loop of D-PSGD with torch.func.vmap, each in a new process
 
-Figures are medians of measurements in turn. CPU times are those of this process.
+Other figures are medians of measurements in turn. CPU times are those of this process.
 """
 
 from __future__ import annotations
 
+import multiprocessing
+import resource
 import statistics
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.func import functional_call, grad, vmap
+from torch.nn.functional import cross_entropy
 
 from decent.config import from_dict
 from decent.dynamics import Dadao, System
 from decent.learning.task import load
+from decent.simulation import simulate
 from decent.simulation.ideal.engine import Engine
 from decent.simulation.ideal.events import Events, Superposed
 from decent.simulation.ideal.run import IdealRun
@@ -35,6 +43,8 @@ Figures = dict[str, Any]
 LR = 0.1
 RATE = 0.1
 """models that a worker sends per local step"""
+STEPS = {"network": 10, "ideal": 100, "dpsgd": 100, "plain_vmap": 100}
+"""of each worker in a whole run"""
 
 
 def bench_simulate(
@@ -42,11 +52,13 @@ def bench_simulate(
     workers: int = 1024,
     threads: int = 1,
     most: int | None = None,
+    simulators: Sequence[int] = (),
     on_part: Callable[[str], None] = print,
 ) -> Figures:
     """Run the simulator's benchmarks with `threads` torch threads, and return their results.
 
     `on_part` is called with each one's name. With `most`, scaling is measured up to `most` workers.
+    With numbers of workers in `simulators`, only whole runs of these sizes are measured.
     """
     torch.set_num_threads(threads)
     figures: Figures = {"threads": torch.get_num_threads()}
@@ -56,6 +68,8 @@ def bench_simulate(
     }
     if most is not None:
         parts["growth"] = partial(measure_growth, most)
+    if simulators:
+        parts = {name: partial(measure_whole_runs, name, simulators, threads) for name in STEPS}
     for name, measure in parts.items():
         on_part(name)
         figures[name] = measure()
@@ -163,6 +177,62 @@ def measure_growth(most: int) -> Figures:
         rows.append({"workers": workers, "events": events, "us_per_event": 1e6 * seconds / events})
         workers *= 4
     return {"rows": rows, "last_over_first": rows[-1]["us_per_event"] / rows[0]["us_per_event"]}
+
+
+def measure_whole_runs(method: str, sizes: Sequence[int], threads: int) -> Figures:
+    """Return the time and peak memory of a run of `method` with each number of workers."""
+    rows = []
+    for workers in sizes:
+        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+            rows.append(process.submit(_whole_run, method, workers, threads).result())
+    return {"steps": STEPS[method], "ring": rows}
+
+
+def _whole_run(method: str, workers: int, threads: int) -> Figures:
+    """Train digits on a ring in this process, from loading the task to the mean model's test."""
+    torch.set_num_threads(threads)
+    steps = STEPS[method]
+    run: Callable[[], object] = partial(train_plain_dpsgd, workers, steps)
+    if method != "plain_vmap":
+        settings = {
+            "method": method,
+            "workers": workers,
+            "steps": steps,
+            "task": {"name": "digits", "sharding": "all"},
+            "topology": {"name": "ring"} if method == "dpsgd" else {"name": "ring", "rate": 1.0},
+            "runtime": {"threads": threads},
+            "simulation": {"records": 1},
+        }
+        run = partial(simulate, from_dict(settings))
+    wall_s, cpu_s = _wall_and_cpu_s(run)
+    return {
+        "workers": workers,
+        "wall_s": wall_s,
+        "cpu_s": cpu_s,
+        "worker_steps_per_s": workers * steps / wall_s,
+        "worker_steps_per_cpu_s": workers * steps / cpu_s,
+        "peak_mb": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024,
+    }
+
+
+def train_plain_dpsgd(workers: int, steps: int, batch: int = 16) -> dict[str, float]:
+    """Train digits by D-PSGD on a ring, as a short script would. Return the mean model's test."""
+    task: Any = load("digits", 0)
+    model = task.model()
+    X, y = task.samples
+
+    def loss(parameters: dict[str, Tensor], inputs: Tensor, labels: Tensor) -> Tensor:
+        return cross_entropy(functional_call(model, parameters, (inputs,)), labels)
+
+    gradient = vmap(grad(loss))
+    stacked = {name: torch.stack([x.detach()] * workers) for name, x in model.named_parameters()}
+    for _ in range(steps):
+        rows = torch.randint(0, len(y), (workers, batch))
+        gradients = gradient(stacked, X[rows], y[rows])
+        for name, x in stacked.items():
+            stacked[name] = (x + x.roll(1, 0) + x.roll(-1, 0)) / 3 - LR * gradients[name]
+    model.load_state_dict({name: x.mean(0) for name, x in stacked.items()})
+    return dict(task.evaluate(model))
 
 
 def _digits_engine(workers: int, batch: int, dynamics: str) -> Engine:
