@@ -35,6 +35,7 @@ from decent.inputs import credentials, finder
 from decent.inputs.script import IN_WORKER
 from decent.learning import Trainer
 from decent.learning.held_out import compares_models
+from decent.learning.task import complete_config
 from decent.runtime import world
 from decent.runtime.process import attaching, communicator_main, opened_files, reports
 from decent.runtime.process.comparison import ModelComparison, own_held_out_loss
@@ -135,13 +136,15 @@ def train(config: Config) -> None:
     me = world.here().me
     comparison = None
     with collecting_warnings() as notices:
-        trainer = Trainer.of(config, me, config.make_topology().n)
+        workers = config.make_topology().n
+        training = _local_steps
+        if config.method.name != "network":
+            config = complete_config(config, workers)  # for the step size of the simulation
+            training = finder.load_object(ROUND_BASED, ConfigError)
+        trainer = Trainer.of(config, me, workers)
         world.here().report({"doing": ""})
         if compares_models(trainer.task) and not config.apart:
             comparison = ModelComparison(trainer)
-        training = _local_steps
-        if config.method.name != "network":
-            training = finder.load_object(ROUND_BASED, ConfigError)
         with training(config, trainer) as (gossip, curve):
             if gossip.world.is_baseline:
                 gossip.log(**own_held_out_loss(trainer, gossip.world.n))

@@ -46,6 +46,11 @@ class RealChannel(EncodingChannel):
     def ends(self, edges: Ints) -> Ints:
         return np.zeros(np.count_nonzero(edges == self.me), dtype=np.int64)
 
+    def swap(self, edges: Ints, messages: Tensor) -> tuple[Tensor, Tensor]:
+        # A method may leave out the edges of other processes, so count n times this worker's half.
+        self.exchanges += self.n * len(messages) / 2 - len(edges)
+        return super().swap(edges, messages)
+
     def gather(self, value: float) -> list[float]:
         """Return the `value` of every worker. This does not count as traffic of the method."""
         own = np.array([value], np.float64)
