@@ -20,6 +20,8 @@ WITH_MEANS = (*ONLY_MEANS, "gossip_pga")
 """methods that take means over all workers"""
 WITHOUT_GRAPH = (*ONLY_MEANS, "noloco", "epidemic")
 """methods in which any worker may meet any other"""
+WITHOUT_OPTIMIZER = ("tracking", "msda", "adom", "continuized")
+"""methods with step sizes of their own"""
 ON_TOPOLOGY = ("gossip", "msda", "adom", "continuized", "relay", "choco")
 """methods that use the edges of the topology; all others mix as `method.rounds` says"""
 

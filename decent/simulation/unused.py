@@ -62,7 +62,7 @@ KEYS_OF_BUFFERS = {
 
 def dotted_keys(config: Config) -> dict[str, Any]:
     """Return all settings by their dotted keys, with a table's options next to its other keys."""
-    found = {}
+    found: dict[str, Any] = {}
     for name, value in msgspec.to_builtins(config).items():
         if isinstance(value, dict):
             options = value.pop("options", {})
@@ -130,6 +130,8 @@ def unused_keys(
 
 def _unused_by_processes(config: Config) -> Iterator[str]:
     yield "simulation.*"
+    if not round_names.is_round_based(config):
+        yield "method.*"
     if config.script.is_set:
         yield from ("runtime.device", "runtime.records")
     if config.runtime.transport == "ipc":
@@ -143,8 +145,6 @@ def _unused_by_simulation(config: Config, topology: Topology) -> Iterator[str]:
     yield "merge.base"
     if method == "network":
         yield from ("simulation.replicas", "simulation.device")
-    else:
-        yield from ("optimizer.micro_batch", "optimizer.compile")
     if method == "ideal":
         yield from LINK_KEYS
     if config.simulation.gradients == "poisson":
@@ -160,12 +160,11 @@ def _unused_by_simulation(config: Config, topology: Topology) -> Iterator[str]:
 
 def _unused_by_method(config: Config, topology: Topology, keys: Collection[str]) -> Iterator[str]:
     if config.method.name != "network":
-        yield from OF_PROTOCOL
+        yield from (*OF_PROTOCOL, "optimizer.micro_batch", "optimizer.compile")
     if round_names.is_round_based(config):
         yield from _unused_by_rounds(config)
         return
     yield "method.rounds"
-    yield from (f"method.{option}" for option in config.method.options)
     if not is_random(config.topology.name):
         yield "topology.seed"
     if config.script.is_set:  # its `Gossip` may choose another schedule and dynamics
@@ -182,6 +181,8 @@ def _unused_by_rounds(config: Config) -> Iterator[str]:
     if is_import_path(config.method.name):  # the run observes what it uses
         yield "averaging"
         return
+    if config.method.name in round_names.WITHOUT_OPTIMIZER:
+        yield "optimizer.*"
     if config.method.name in round_names.ONLY_MEANS:
         yield from ("exchange.share", "exchange.block")
     if not round_names.uses_rounds_key(config):

@@ -26,7 +26,7 @@ def simulate(folder: Path, words: str, config: str = "ridge") -> Summary:
         ("method=dpsgd", "pairs", "ring", 8, 2.0),
         ("method=dpsgd method.rounds=random_matching", "pairs", "random_matching", 28, 1.0),
         ("method=dpsgd method.rounds=one_peer_exponential", "pairs", "one_peer_exponential", 20, 1),
-        ("method=all_reduce", "all", "complete", 28, 1.75),
+        ("method=all_reduce init=common", "all", "complete", 28, 1.75),
     ],
 )
 def test_a_round_based_method_is_named(
