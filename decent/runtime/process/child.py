@@ -173,13 +173,14 @@ def _local_steps(
 ) -> Iterator[tuple[MeasuredGossip, CurveRecorder]]:
     """Make all steps of `trainer`. Yield the open `Gossip`, before its merge, and the curve."""
     steps = trainer.plan(config.steps)
-    with MeasuredGossip(
+    gossip = MeasuredGossip(
         trainer.model,
         trainer.optimizer,
         steps=steps,
         samples=trainer.samples,
         batch_size=config.batch_size,
-    ) as gossip:
+    )
+    with gossip:
         gossip.keep(trainer=trainer)
         if not gossip.resumed:
             trainer.skip(gossip.steps)  # not 0 if it has taken over a neighbour's model

@@ -60,7 +60,8 @@ def training(config: Config, trainer: Trainer) -> Iterator[tuple[MeasuredGossip,
     if config.method.name not in rounds.METHODS:
         mixing = mixing_matrices(config, topology)
         check_own_row(make, trainer.worker, topology, mixing, config.steps, start.dtype)
-    with RoundsGossip(config, trainer, topology) as gossip:
+    gossip = RoundsGossip(config, trainer, topology)
+    with gossip:
         codec = codecs.get(**msgspec.structs.asdict(config.exchange))
         channel = RealChannel(trainer.worker, topology.n, codec, gossip.exchange)
         problem = _make_problem(config, trainer, topology, start, channel)
@@ -105,7 +106,8 @@ def _run_rounds(
         sent_bytes=lambda: float(channel.bytes[channel.me]),
         exchanges=lambda: latest.messages / problem.n,
     )
-    torch.default_generator.manual_seed(torch_seed(config.seed, "rounds"))  # the same at all
+    # A method that draws its graphs from torch's generator gets the same ones in all processes.
+    torch.default_generator.manual_seed(torch_seed(config.seed, "rounds"))
     for number, latest in enumerate(rounds_to_record(method, problem, config.steps)):
         load_vector(trainer.model, latest.points[0].numpy(force=True))
         if not number:

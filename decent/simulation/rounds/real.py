@@ -78,7 +78,7 @@ class RealChannel(EncodingChannel):
         return sent[None], product
 
     def _swap(self, edges: Ints, messages: Tensor, encoding: Encoding) -> tuple[Tensor, Tensor]:
-        sides, places = np.nonzero(self.me == edges.T)  # in the order of `ends`
+        sides, places = np.nonzero((edges == self.me).T)  # in the order of `ends`
         partners = edges[places, 1 - sides].tolist()
         label = self._label("swap", messages.shape[1])
         sent = torch.empty_like(messages)
