@@ -18,8 +18,10 @@ from decent.files.run_folder import RunFolder
 from decent.launcher.hosts import Host, host_address, parse_hosts, reserve_run_folder
 from decent.launcher.hosts import launch as launch_on_hosts
 from decent.launcher.rendezvous import RendezvousAddress
+from launcher import own_methods
 from launcher.averaging import Probe, check_one_model, until
 from launcher.jobs import PATIENCE_S
+from launcher.test_rounds import check_as_simulated
 
 SERVER = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin")
 Start = Callable[..., subprocess.Popen[str]]
@@ -132,6 +134,21 @@ def test_one_command_for_all_hosts(launch: Start, tmp_path: Path, averaging: str
     assert said.count("  done  ") == 2, "the summary has a row for each host"
     assert "two:1 │ training: 2 workers" in told
     check_one_model(averaging, tmp_path.glob("here/runs/[!.]*/"), 3)
+
+
+@pytest.mark.real
+def test_a_round_based_method_of_the_user_on_two_hosts(
+    launch: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shutil.copy(own_methods.__file__, tmp_path / "here")
+    monkeypatch.chdir(tmp_path / "here")
+    method = "own_methods.py:Sparse"
+    run = launch("one:2,two:2", "-o", "run", "--method", method, "--set", "steps=20", "digits")
+    _, told = run.communicate(timeout=PATIENCE_S)
+    assert run.returncode == 0, told
+    settings = {"method": method, "steps": 20}
+    for folder in ("run", "run-2"):
+        check_as_simulated(tmp_path / "here" / folder, "digits", settings, tolerance=1e-4)
 
 
 @pytest.mark.real
