@@ -156,7 +156,8 @@ def fill_in_defaults(
     """
     defaulted = {*defaulted} & keys.keys()
     keys = dict(keys)
-    if keys.get("exchange.codec") == "sign" and method not in ("network", "ideal"):
+    is_round_based = method not in ("network", "ideal")
+    if keys.get("exchange.codec") == "sign" and is_round_based:
         del keys["exchange.codec"]  # for a round-based method, it is a codec like any other
         keys, defaulted = fill_in_defaults(keys, defaulted, workers, method)
         return keys | {"exchange.codec": "sign"}, defaulted - {"exchange.codec"}
@@ -173,7 +174,8 @@ def fill_in_defaults(
             defaulted &= keys.keys()
     asking = {k: v for k, v in keys.items() if not (k == "topology.name" and k in defaulted)}
     averaging = implied_averaging(asking, method) or "all"
-    defaults = DEFAULTS[averaging] | {"topology.name": default_graph(averaging, workers)}
+    graph = default_graph("pairs" if is_round_based else averaging, workers)
+    defaults = DEFAULTS[averaging] | {"topology.name": graph}
     is_named = keys.get("schedule.name") == "continuous"
     if averaging == "all" and (is_named or _fits_continuous(keys, workers, method)):
         defaults = CONTINUOUS | {"topology.name": "complete"}

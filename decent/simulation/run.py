@@ -27,6 +27,7 @@ from decent.simulation.network_run import NetworkRun
 from decent.simulation.rounds import METHODS
 from decent.simulation.rounds.run import RoundsRun
 from decent.simulation.simulated_run import SimulatedRun, Watch
+from decent.system.tuning import keep_freed_memory
 
 
 def simulate(
@@ -53,6 +54,7 @@ def simulate(
     config = complete_config(config, workers, out)
     if workers == 1 and config.method.name == "network" and averages_all(config.make_schedule()):
         config = _without_averaging(config)  # a real worker alone takes no means either
+    keep_freed_memory()  # each round allocates the parameters of all workers several times
     with torch_threads(config.runtime.fixed_threads):
         run = _simulation_class(config)(config, out, **options)
         try:

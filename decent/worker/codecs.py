@@ -113,6 +113,10 @@ class Codec:
         """Return whether `size` values are sent unchanged."""
         return self._nbytes(size) >= size * dtype.itemsize
 
+    def message_bytes(self, size: int, dtype: DType) -> int:
+        """Return the bytes in which `size` values are sent, if that does not depend on them."""
+        return min(self._nbytes(size), size * dtype.itemsize)
+
     def encode_request(self, values: Array, agreed: Array | None = None) -> EncodedChunk:
         """Encode a chunk of parameters for a request to average it with a peer.
 

@@ -48,7 +48,6 @@ METHODS = {
         name: f"method={name} method.period=2"
         for name in ("gossip_pga", "local_sgd", "diloco", "noloco")
     },
-    "choco": "method=choco method.share=0.5",  # sparser messages are shorter without a codec
     "tracking": "method=tracking method.step=0.01",
     "own-mixing": f"method={OWN}:Mixing",
     "own-solitary": f"method={OWN}:Solitary",

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import partial
 
 import numpy as np
 import torch
@@ -48,11 +49,12 @@ class Encoding:
         if self.share < 1:
             row = top_k(row[None], self.share)[0]
         values = row.contiguous().numpy(force=True)
-        sparse_bytes = np.count_nonzero(values) * (values.itemsize + POSITION.itemsize)
-        if sparse_bytes >= dense_bytes(self.codec, values.size, values.dtype):
+        sparse_bytes = self._sparse_bytes(np.count_nonzero(values), values.dtype)
+        if sparse_bytes >= self.codec.message_bytes(values.size, values.dtype):
             return self.codec.encode_request(values).payload
         where = np.flatnonzero(values)
-        return np.concatenate([values[where].view(np.uint8), where.astype(POSITION).view(np.uint8)])
+        payload = self.codec.encode_request(values[where]).payload
+        return np.concatenate([where.astype(POSITION).view(np.uint8), payload])
 
     def decode(self, payload: Array, like: Tensor) -> Tensor:
         """Return the vector in a message. `like` [·, d] has its length, dtype and device.
@@ -61,24 +63,29 @@ class Encoding:
         """
         size = like.shape[1]
         dtype = numpy_dtype(like)
-        if payload.nbytes >= dense_bytes(self.codec, size, dtype):
+        if payload.nbytes >= self.codec.message_bytes(size, dtype):
             return like.new_tensor(self.codec.decode_message(payload, size, dtype).values)
-        count, rest = divmod(payload.nbytes, dtype.itemsize + POSITION.itemsize)
-        values, positions = np.split(payload, [count * dtype.itemsize])
-        if rest or positions.view(POSITION).max(initial=0) >= size:
-            raise ProtocolError(
-                f"{payload.nbytes} bytes are not a vector of {size} values"
-            )
+        count = (
+            bisect(range(size), payload.nbytes, key=partial(self._sparse_bytes, dtype=dtype)) - 1
+        )
+        positions, values = np.split(payload, [count * POSITION.itemsize])
+        where = positions.view(POSITION)
+        if where.max(initial=0) >= size:
+            raise ProtocolError(f"a message has the position {where.max()} among {size} values")
         row = np.zeros(size, dtype)
-        row[positions.view(POSITION)] = values.view(dtype)
+        row[where] = self.codec.decode_message(values, count, dtype).values
         return like.new_tensor(row)
+
+    def _sparse_bytes(self, count: int, dtype: DType) -> int:
+        """Return the bytes of `count` values with their positions."""
+        return count * POSITION.itemsize + self.codec.message_bytes(count, dtype)
 
     def round_trip(self, rows: Tensor) -> tuple[Tensor, NDArray[np.int64]]:
         """Return `rows` [k, d] as a receiver decodes them, and the bytes of each message [k]."""
         size = rows.shape[1]
         dtype = numpy_dtype(rows)
         if not len(rows) or (self.share == 1 and self.codec.sends_unchanged(dtype, size)):
-            counts = np.array([np.count_nonzero(row) for row in rows.numpy(force=True) != 0], int)
+            counts = np.array([np.count_nonzero(row != 0) for row in rows.numpy(force=True)], int)
             sparse_bytes = counts * (dtype.itemsize + POSITION.itemsize)
             return rows, np.minimum(sparse_bytes, size * dtype.itemsize)
         payloads = [self.encode(row) for row in rows]
@@ -89,12 +96,6 @@ class Encoding:
 def numpy_dtype(tensor: Tensor) -> DType:
     """Return numpy's dtype for the values of `tensor`."""
     return np.dtype(str(tensor.dtype).removeprefix("torch."))
-
-
-@lru_cache
-def dense_bytes(codec: Codec, size: int, dtype: DType) -> int:
-    """Return the bytes that `codec` needs for `size` values."""
-    return int(codec.encode_request(np.zeros(size, dtype)).payload.nbytes)
 
 
 class _Signs(Codec):

@@ -26,7 +26,7 @@ from decent.simulation.rounds.channel import (
     part_sizes,
     weighted_mean,
 )
-from decent.simulation.rounds.encoding import Encoding, dense_bytes, numpy_dtype
+from decent.simulation.rounds.encoding import Encoding, numpy_dtype
 from decent.topology import Link, Topology
 from decent.worker.codecs import Codec
 
@@ -132,7 +132,7 @@ class SimulatedChannel(EncodingChannel):
 
     def count_mean(self, rows: Tensor, codec: Codec) -> None:
         """Count the bytes and the time of a mean of `rows`."""
-        parts = dense_bytes(codec, 1, numpy_dtype(rows)) * part_sizes(rows.shape[1], self.n)
+        parts = codec.message_bytes(1, numpy_dtype(rows)) * part_sizes(rows.shape[1], self.n)
         self.bytes += parts.sum() - parts + (self.n - 1) * parts
         for _ in ("collect", "return"):
             self.clocks.send_to_all(int(parts.max()))

@@ -79,7 +79,7 @@ class DPSGD:
         yield Round(x, 0, 0)
         for k in count():
             step = problem.local_step(optimizer, x)
-            x = problem.mix(k, x + step) if self.adapt_first else problem.mix(k, x) + step
+            x = problem.mix(k, x + step) if self.adapt_first else problem.mix(k, x).add_(step)
             messages += problem.mixing.exchanges(k)
             yield Round(x, k + 1, messages)
 

@@ -87,6 +87,7 @@ def test_stragglers_are_those_of_a_network_simulation() -> None:
         ("exchange.codec=int8", 2 * (SIZE + 4 * 4)),
         ("method.rounds=one_peer_exponential steps=2", 8 * SIZE),
         ("method=choco", 2 * 12 * SIZE / 10),
+        ("method=choco exchange.codec=fp16", 2 * 6 * SIZE / 10),
         ("method=sgp", 2 * 8 * (SIZE + 1)),
         ("method=epidemic method.peers=3", 3 * 8 * SIZE),
         ("method=local_sgd method.period=1", 2 * 7 / 8 * 8 * SIZE),
