@@ -53,6 +53,9 @@ VIEW_SHARE = 0.03
 """The largest share of the time that these updates take, which matters with many workers."""
 STATELESS_TASKS = ("digits", "fashion-mnist", "text", "ridge", "logistic", "consensus")
 """All workers share one of these. Any other task may keep the state of its worker."""
+MANY_WORKERS = 100
+"""In larger runs, a worker that has ended its steps sends as few heartbeats as its peers allow. On
+a large ring, those of the long merge would be most of all events."""
 METRICS_EVERY = 10
 """Local steps between two lines of a worker's metrics."""
 
@@ -214,6 +217,10 @@ class NetworkRun(SimulatedRun):
         step = min(worker.run_progress.step, self.config.steps)
         self._all_steps += step - self._steps[worker.me]
         self._steps[worker.me] = step
+        if step == self.config.steps and self.n > MANY_WORKERS:
+            limits = worker.context.limits
+            beat_s = max(limits.beat_s, 0.8 * limits.silent_s)
+            worker.context.limits = replace(limits, beat_s=beat_s)
         if self.curve:
             self._record_due_points()
 

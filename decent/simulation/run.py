@@ -27,7 +27,7 @@ from decent.simulation.network_run import NetworkRun
 from decent.simulation.rounds import METHODS
 from decent.simulation.rounds.run import RoundsRun
 from decent.simulation.simulated_run import SimulatedRun, Watch
-from decent.system.tuning import keep_freed_memory
+from decent.system.tuning import keep_freed_memory, rare_garbage_collection
 
 
 def simulate(
@@ -55,7 +55,7 @@ def simulate(
     if workers == 1 and config.method.name == "network" and averages_all(config.make_schedule()):
         config = _without_averaging(config)  # a real worker alone takes no means either
     keep_freed_memory()  # each round allocates the parameters of all workers several times
-    with torch_threads(config.runtime.fixed_threads):
+    with torch_threads(config.runtime.fixed_threads), rare_garbage_collection():
         run = _simulation_class(config)(config, out, **options)
         try:
             run.run(on_status or (lambda statuses: None))
