@@ -208,12 +208,24 @@ def _share_y_axis(panels: Sequence[Any], y: str) -> None:
         axes.sharey(panels[0])
     panels[0].autoscale(axis="y")
     scale_y_axis(panels[0], y, values)
+    if is_percentage(y, values):
+        _leave_out_start(panels)
     rows = [axes.get_subplotspec().rowspan.start for axes in panels]
     for k, axes in enumerate(panels):
         if rows.index(rows[k]) == k:
             axes.set_ylabel(textwrap.fill(label.replace("_", " "), 26))
         else:
             axes.tick_params(labelleft=False)
+
+
+def _leave_out_start(panels: Sequence[Any]) -> None:
+    """Begin the y axis just below the trained models, if the untrained ones are far below them."""
+    lines = [line.get_xydata() for axes in panels for line in axes.lines]
+    trained = np.concatenate([points[points[:, 0] > 0, 1] for points in lines])
+    if len(trained) and np.ptp(trained) > 0:
+        bottom = trained.min() - 0.15 * np.ptp(trained)
+        if bottom > panels[0].get_ylim()[0]:
+            panels[0].set_ylim(bottom, trained.max() + 0.15 * np.ptp(trained))
 
 
 def _add_legend(figure: Any, groups: Sequence[Group], methods: Sequence[str]) -> None:
