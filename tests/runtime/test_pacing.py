@@ -35,6 +35,7 @@ class Machine:
         planned: int | None = None,
     ) -> None:
         self.now_s = 0.0
+        self.skipped = 0
         self.waits_s: list[float] = []
         self.leads: list[int] = []
         self.running = {os.getpid(), COMMUNICATOR}
@@ -66,9 +67,10 @@ class Machine:
         for _ in range(steps):
             self.sleep(step_s)
             ended_s = self.now_s
-            self._pacer.after_step(self.shared.count_step(ended_s))
+            has_woken = self.shared.count_step(ended_s)
+            self._pacer.after_step(has_woken, self.shared.steps + self.skipped)
             self.waits_s.append(self.now_s - ended_s)
-            self.leads.append(self.shared.steps - self.neighbour.steps)
+            self.leads.append(self.shared.steps + self.skipped - self.neighbour.steps)
 
 
 @examples(10)
@@ -179,3 +181,25 @@ def test_only_the_steps_during_an_exchange_become_longer(monkeypatch: pytest.Mon
     assert machine.now_s - began_s == pytest.approx(0.01)
     machine.train(100)
     assert sum(map(bool, machine.waits_s)) == LEAD
+
+
+@pytest.mark.parametrize(("neighbour_s", "waits"), [(SHORT_S, True), (10 * SHORT_S, False)])
+def test_a_late_mean_is_awaited_unless_a_slow_neighbour_may_hold_it_up(
+    monkeypatch: pytest.MonkeyPatch, neighbour_s: float, waits: bool
+) -> None:
+    machine = Machine(monkeypatch, neighbour_s)
+    machine.train(100)
+    machine.shared.mean_step = 100
+    machine.train(LEAD + 1)
+    assert max(machine.waits_s[100:-1]) == 0
+    assert machine.waits_s[-1] == pytest.approx(PAUSE_S if waits else 0, abs=0.01)
+
+
+def test_a_worker_that_has_skipped_steps_ends_with_the_others(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    machine = Machine(monkeypatch, planned=1000)
+    machine.train(500)
+    machine.skipped = 60
+    machine.train(440)
+    assert max(machine.leads[-10:]) == 0

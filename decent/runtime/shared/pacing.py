@@ -6,7 +6,8 @@ pull the model to its own data. So the result would depend on the load of the ma
 
 A short step therefore waits while it is more than `LEAD` steps ahead of
 
-- the step at which its communicator has work to do, or
+- the step at which its communicator has work to do,
+- the start of an unfinished mean among equally fast workers of this machine, or
 - a neighbour on this machine that is as fast, but has had less of the processor. Towards the last
   planned step this lead shrinks to 0, because nothing evens out who made the last steps.
 
@@ -93,15 +94,20 @@ class Pacer:
         find = partial(_map_paces, endpoints, here)
         return cls(shared, communicator, find, exchange_s, spec.settings.steps)
 
-    def after_step(self, has_woken: bool) -> None:
-        """Wait if the step that was just counted is ahead. It `has_woken` the communicator."""
+    def after_step(self, has_woken: bool, run_step: int | None = None) -> None:
+        """Wait if the step that was just counted is ahead. It `has_woken` the communicator.
+
+        Neighbours are compared by their `run_step`, which includes skipped steps. Otherwise a
+        worker that has skipped some would end before the others.
+        """
         now_s = time.perf_counter()
         steps = self._shared.steps
         self._first_s = min(self._first_s, now_s)
         if self._began_s is not None:
             self._durations_s.append(now_s - self._began_s)
             self._quick_s = sorted(self._durations_s)[int(QUICK_SHARE * len(self._durations_s))]
-        self._shared.pace.publish(steps, now_s, min(self._durations_s, default=0.0))
+        run_step = steps if run_step is None else run_step
+        self._shared.pace.publish(run_step, now_s, min(self._durations_s, default=0.0))
         if now_s >= self._find_at_s:
             self._find_at_s = now_s + FIND_S
             self._neighbours = self._find_neighbours()
@@ -123,11 +129,19 @@ class Pacer:
     def _is_ahead(self, steps: int, now_s: float) -> bool:
         if steps - self._shared.wake_step > LEAD and is_running(self._communicator):
             return True
+        if 0 < self._shared.mean_step < steps - LEAD and self._can_end_mean(now_s):
+            return True
+        run_step = self._shared.pace.steps
         allowed = LEAD
-        if steps <= self._planned:
-            allowed = min(LEAD, (self._planned - steps) // CLOSING_STEPS)
-        behind = (each for each in self._neighbours if steps - each.steps > allowed)
-        return any(self._can_catch_up(each, steps - each.steps, now_s) for each in behind)
+        if run_step <= self._planned:
+            allowed = min(LEAD, (self._planned - run_step) // CLOSING_STEPS)
+        behind = (each for each in self._neighbours if run_step - each.steps > allowed)
+        return any(self._can_catch_up(each, run_step - each.steps, now_s) for each in behind)
+
+    def _can_end_mean(self, now_s: float) -> bool:
+        """Return whether no slow, paused or lost neighbour holds up the mean."""
+        are_ready = [self._can_catch_up(each, 0, now_s) for each in self._neighbours]
+        return bool(are_ready) and all(are_ready) and is_running(self._communicator)
 
     def _can_catch_up(self, neighbour: Pace, lead: int, now_s: float) -> bool:
         """Return whether a neighbour needs nothing but the processor to make up for `lead`."""

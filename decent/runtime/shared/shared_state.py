@@ -70,7 +70,7 @@ class Pace:
 
     @property
     def steps(self) -> int:
-        """The local steps that are done."""
+        """The steps of the run that are done or were skipped."""
         return int(self._values[1])
 
     @property
@@ -113,6 +113,8 @@ class SharedState:
     """local steps that the values of a model on a GPU take to reach row 0; written by training"""
     met_step = SharedInteger(9)
     """see `Worker.synchronised_step`; written by the communicator"""
+    mean_step = SharedInteger(10)
+    """see `Worker.local_mean_step`; written by the communicator"""
 
     def __init__(
         self,
@@ -137,8 +139,8 @@ class SharedState:
             memory = mmap.mmap(-1, size)
         else:
             memory = shared_memory.map_descriptor(self.fd, size)
-        self.integers = np.frombuffer(memory, np.int64, 10)
-        self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=80)
+        self.integers = np.frombuffer(memory, np.int64, 11)
+        self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=88)
         self._lr_factor = np.frombuffer(memory, np.float64, 1, offset=1016)
         self._lead = np.frombuffer(memory, np.float64, 1, offset=1008)
         self.pace = Pace(memory)

@@ -134,8 +134,11 @@ class Session:
         """
         return None
 
-    def step(self, thorough: bool) -> None:
-        """Count a local step. With `thorough`, check model and communicator too."""
+    def step(self, thorough: bool, run_step: int | None = None) -> None:
+        """Count a local step. With `thorough`, check model and communicator too.
+
+        `run_step` is how far this worker is in the run, with the steps that it has skipped.
+        """
 
     def sync(self) -> None:
         """Synchronise the model with the parameter vector that is exchanged with peers."""
@@ -432,7 +435,7 @@ class PeerSession(Session):
             (answer["own"], answer["peers"]), tuple[m.Progress, dict[int, Neighbour]]
         )
 
-    def step(self, thorough: bool) -> None:
+    def step(self, thorough: bool, run_step: int | None = None) -> None:
         self.restore_own_changes()
         self._model_sync.step(thorough)
         self._hooks.count_step()
@@ -440,7 +443,7 @@ class PeerSession(Session):
         if wakes:
             self._communicator.wake()
         if self._pacer is not None:
-            self._pacer.after_step(wakes)
+            self._pacer.after_step(wakes, run_step)
         if thorough:
             self._communicator.check()
 

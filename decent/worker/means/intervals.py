@@ -102,6 +102,17 @@ class PeriodicAveraging(AllReduceRounds):
     def open(self) -> bool:
         return bool(self._open)
 
+    @property
+    def local_mean_step(self) -> int:
+        """The step at which the oldest open part began, if it needs no link; else 0."""
+        is_limited = self.context.limits.bandwidth < math.inf
+        if not self._open or is_limited or not self._is_on_one_machine():
+            return 0
+        return min(self._open.values())
+
+    def _is_on_one_machine(self) -> bool:
+        return all(map(self.context.local_peers.sees, self.peers))
+
     def request(self) -> None:
         """Start or queue the next averaging round, unless a peer has already started it."""
         time = self.context.time
@@ -250,8 +261,7 @@ class PeriodicAveraging(AllReduceRounds):
 
     def _encoding(self, reference: Array | None) -> Encoding:
         """Return the compression for a model part. `reference` is an earlier mean, or None."""
-        on_one_machine = all(map(self.context.local_peers.sees, self.peers))
-        return Encoding(*self.codec.for_means, reference, unchanged=on_one_machine)
+        return Encoding(*self.codec.for_means, reference, unchanged=self._is_on_one_machine())
 
     def prepare_merge(self, merge: TreeAllReduce) -> None:
         """Set the compression and the outlier report of the final `merge`. Call this once, after
