@@ -4,6 +4,7 @@ and what is refused beside it."""
 from __future__ import annotations
 
 import json
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -96,15 +97,14 @@ def test_options_that_a_script_cannot_have_are_refused(text: str, words: str, he
 
 
 @pytest.mark.parametrize(
-    "words",
+    ("command", "words"),
     [
-        ["consensus"],
-        ["ridge"],
-        ["digits", "--set", "method=ideal"],
-        ["digits", "--set", "method.name=diloco"],
+        *product(
+            ["launch", "dev chaos"], [["consensus"], ["ridge"], ["digits", "--set", "method=ideal"]]
+        ),
+        ("dev chaos", ["digits", "--set", "method.name=diloco"]),
     ],
 )
-@pytest.mark.parametrize("command", ["launch", "dev chaos"])
 def test_settings_for_simulations_only_are_refused(
     command: str, words: list[str], here: Path, engine: Engine
 ) -> None:

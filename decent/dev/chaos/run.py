@@ -59,6 +59,11 @@ def chaos_config(config: Config, settings: FaultSettings, shared_memory: bool = 
             remedy="choose a run whose models are merged",
         )
     check_not_simulated(config)
+    if config.method.name != "network":
+        raise ConfigError(
+            f"the round-based method {config.method.name} ends when a worker is lost",
+            remedy="remove method.name, or give it slow links in decent simulate",
+        )
     if configured.uses_encryption(config, topology):
         raise ConfigError(
             "cannot inject faults: this run is encrypted, so its messages cannot pass a proxy",
