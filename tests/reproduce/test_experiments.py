@@ -12,7 +12,7 @@ from decent.dev.reproduce.experiment import Experiment, check_figures
 from decent.dev.reproduce.table import replace_table
 
 HOME = Path(__file__).resolve().parents[2] / "experiments"
-OTHERS = ("__pycache__", "programs")  # the programs have their own command, and test_programs.py
+OTHERS = ("__pycache__", "programs", "baselines")  # these have their own commands and tests
 FOLDERS = [path for path in HOME.iterdir() if path.is_dir() and path.name not in OTHERS]
 EXPERIMENTS = [Experiment(path) for path in sorted(FOLDERS)]
 

@@ -157,8 +157,9 @@ def _points(run: MeasuredRun, x: str, y: str) -> Array:
 
 def _look(number: int) -> dict[str, Any]:
     """Return the colour, the dashes and the marker of the method with this number."""
+    colours = (*style.CYCLE, style.GREY)
     return {
-        "color": style.CYCLE[number % len(style.CYCLE)],
+        "color": colours[number % len(colours)],
         "dashes": style.DASHES[number % len(style.DASHES)],
         "marker": style.MARKERS[number % len(style.MARKERS)],
         "markeredgecolor": "white",
