@@ -49,7 +49,7 @@ class Encoding:
         if self.share < 1:
             row = top_k(row[None], self.share)[0]
         values = row.contiguous().numpy(force=True)
-        sparse_bytes = self._sparse_bytes(np.count_nonzero(values), values.dtype)
+        sparse_bytes = self._sparse_bytes(int(np.count_nonzero(values)), values.dtype)
         if sparse_bytes >= self.codec.message_bytes(values.size, values.dtype):
             return self.codec.encode_request(values).payload
         where = np.flatnonzero(values)
