@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -27,7 +29,10 @@ from decent.simulation.network_run import NetworkRun
 from decent.simulation.rounds import METHODS
 from decent.simulation.rounds.run import RoundsRun
 from decent.simulation.simulated_run import SimulatedRun, Watch
-from decent.system.tuning import keep_freed_memory, rare_garbage_collection
+from decent.system.tuning import keep_freed_memory
+
+NEW_OBJECTS = 50_000
+"""between two collections of garbage in a simulation"""
 
 
 def simulate(
@@ -55,7 +60,7 @@ def simulate(
     if workers == 1 and config.method.name == "network" and averages_all(config.make_schedule()):
         config = _without_averaging(config)  # a real worker alone takes no means either
     keep_freed_memory()  # each round allocates the parameters of all workers several times
-    with torch_threads(config.runtime.fixed_threads), rare_garbage_collection():
+    with torch_threads(config.runtime.fixed_threads), _rare_garbage_collection():
         run = _simulation_class(config)(config, out, **options)
         try:
             run.run(on_status or (lambda statuses: None))
@@ -63,6 +68,17 @@ def simulate(
             interrupted = True
         outcome = run.finish(interrupted)
     return {**outcome, "wall_s": time.perf_counter() - started_s}
+
+
+@contextmanager
+def _rare_garbage_collection() -> Iterator[None]:
+    """Look for reference cycles less often in the block: many workers have millions of objects."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(NEW_OBJECTS)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
 
 
 def _without_averaging(config: Config) -> Config:

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import ctypes
-import gc
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 import numpy as np
 
@@ -15,8 +12,6 @@ from decent.system import LINUX
 KEPT_BYTES = 1 << 28
 MMAP_THRESHOLD, TRIM_THRESHOLD = -3, -1
 """parameters of glibc's `mallopt`"""
-NEW_OBJECTS = 50_000
-"""between two rare collections of garbage"""
 SET_BLAS_THREADS = (
     "scipy_openblas_set_num_threads64_",
     "openblas_set_num_threads64_",
@@ -35,17 +30,6 @@ def keep_freed_memory() -> None:
     if mallopt is not None:
         mallopt(MMAP_THRESHOLD, KEPT_BYTES)
         mallopt(TRIM_THRESHOLD, KEPT_BYTES)
-
-
-@contextmanager
-def rare_garbage_collection() -> Iterator[None]:
-    """Look for reference cycles less often in the block, for work with millions of live objects."""
-    thresholds = gc.get_threshold()
-    gc.set_threshold(NEW_OBJECTS)
-    try:
-        yield
-    finally:
-        gc.set_threshold(*thresholds)
 
 
 def use_one_thread() -> None:
