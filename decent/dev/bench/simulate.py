@@ -16,7 +16,6 @@ Other figures are medians of measurements in turn. CPU times are those of this p
 from __future__ import annotations
 
 import multiprocessing
-import resource
 import statistics
 import time
 from collections.abc import Callable, Sequence
@@ -36,6 +35,7 @@ from decent.simulation import simulate
 from decent.simulation.ideal.engine import Engine
 from decent.simulation.ideal.events import Events, Superposed
 from decent.simulation.ideal.run import IdealRun
+from decent.system.resources import peak_mb
 from decent.tasks.ridge import Ridge
 from decent.topology import family
 
@@ -211,7 +211,7 @@ def _whole_run(method: str, workers: int, threads: int) -> Figures:
         "cpu_s": cpu_s,
         "worker_steps_per_s": workers * steps / wall_s,
         "worker_steps_per_cpu_s": workers * steps / cpu_s,
-        "peak_mb": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024,
+        "peak_mb": peak_mb(),
     }
 
 
