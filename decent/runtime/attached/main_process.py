@@ -18,6 +18,7 @@ from typing import Any
 from decent.files.run_folder import RunFolder
 from decent.runtime.shared.endpoints import Endpoints
 from decent.runtime.shared.imports import after_import
+from decent.runtime.shared.waiting import Reminder
 from decent.runtime.training_process import preparing
 from decent.runtime.world import here
 
@@ -100,14 +101,16 @@ class LocalBarriers:
         if is_main():
             path.write_text(json.dumps(self._calls), "utf-8")
             return
-        while not preparing.has_worker_ended(first):
-            with suppress(OSError, ValueError):
-                if json.loads(path.read_text("utf-8")).get(name, 0) >= self._calls[name]:
+        with Reminder(world.me, world.report) as reminder:
+            while not preparing.has_worker_ended(first):
+                with suppress(OSError, ValueError):
+                    if json.loads(path.read_text("utf-8")).get(name, 0) >= self._calls[name]:
+                        return
+                if not is_worth_it(first):
                     return
-            if not is_worth_it(first):
-                return
-            world.report({})  # raises RuntimeFault if the launcher has ended
-            time.sleep(POLL_S)
+                reminder.remind(f"waiting for worker {first} to reach {name}")
+                world.report({})  # raises RuntimeFault if the launcher has ended
+                time.sleep(POLL_S)
 
 
 def disable_uploads() -> None:

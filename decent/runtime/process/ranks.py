@@ -19,6 +19,7 @@ from decent.files.worker_log import say
 from decent.runtime.process.failure import shorten_message
 from decent.runtime.shared.assignment import WorkerAssignment
 from decent.runtime.shared.processes import FAILED
+from decent.runtime.shared.waiting import Reminder
 from decent.runtime.world import World
 from decent.system import cards
 
@@ -58,11 +59,18 @@ def running_other_ranks(world: World, main: Main) -> Iterator[None]:
         raise
     finally:
         if succeeded:
-            for process in others.processes:
-                process.join()
+            _wait_for_ranks(world, others)
         ended.set()
         for process in others.processes:
             process.kill()
+
+
+def _wait_for_ranks(world: World, others: ProcessContext) -> None:
+    with Reminder(world.me, world.report) as reminder:
+        for rank, process in enumerate(others.processes, 1):
+            while process.is_alive():
+                reminder.remind(f"waiting for the script to end at rank {rank}")
+                process.join(POLL_S)
 
 
 def _end_if_a_rank_fails(world: World, others: ProcessContext, ended: threading.Event) -> None:

@@ -23,9 +23,8 @@ import msgspec
 from decent import errors
 from decent.dynamics import Dynamics, system_on
 from decent.errors import CommunicatorError, DecentError
-from decent.files.worker_log import say
 from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.shared.waiting import describe_wait
+from decent.runtime.shared.waiting import Reminder, describe_wait
 from decent.schedule import Schedule
 from decent.system import helper
 from decent.system.channel import can_send_without_blocking
@@ -38,10 +37,8 @@ from decent.worker.ledger.probes import Mode, audited_chunks
 encode = msgspec.msgpack.Encoder(enc_hook=float).encode  # numpy's numbers
 decode = msgspec.msgpack.decode
 POLL_S = 0.2
-LOG_S = 30.0
-"""after this time a wait for other workers is logged, and again each time that it has passed"""
-WAITING = {"ready": " to start", "fixed": " to finish training", "merged": " to merge"}
-"""what the others are expected to do, by the message that is awaited"""
+WAITING = {"ready": "start", "fixed": "finish training", "merged": "merge", "parcels": "exchange"}
+"""what the other workers are expected to do, by the message that is awaited"""
 STILL_S = 10.0
 """added to `dead_s`: how long a communicator may make no progress while training does"""
 END_S = 60.0
@@ -161,26 +158,25 @@ class CommunicatorProcess:
 
     def wait_for(self, key: str, patience_s: float = math.inf) -> dict[str, Any]:
         """Return the next message that has `key`. Raises the communicator's error if it fails."""
-        start_s = logged_s = time.perf_counter()
+        start_s = time.perf_counter()
+        reminder = Reminder(self._me)
         while True:
             message = self.receive_message(key, min(POLL_S, patience_s))
             if message is not None:
                 return message
-            now_s = time.perf_counter()
-            if now_s > start_s + patience_s:
+            if time.perf_counter() > start_s + patience_s:
                 raise CommunicatorError(
                     f"the communicator process has not answered ({key}) for {patience_s:.0f} s"
                 )
-            if now_s > logged_s + LOG_S:
-                logged_s = now_s
-                unfinished = self._state.unfinished_s() if key in ("fixed", "merged") else {}
-                text = (
-                    describe_wait(unfinished)
-                    or f"waiting for the other workers{WAITING.get(key, '')}"
-                )
-                say(f"worker {self._me}: {text}")
+            reminder.remind(self._describe_wait(key))
             self._check_pulse()
             self._meanwhile()
+
+    def _describe_wait(self, key: str) -> str:
+        if key not in WAITING:
+            return f"waiting for its communicator process {self.pid}"
+        unfinished = self._state.unfinished_s() if key in ("fixed", "merged") else {}
+        return describe_wait(unfinished) or f"waiting for the other workers to {WAITING[key]}"
 
     def check(self) -> None:
         """Raise an error if the communicator has ended or makes no progress."""

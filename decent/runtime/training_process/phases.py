@@ -18,17 +18,15 @@ from pathlib import Path
 
 from decent.files import digests
 from decent.files.run_folder import PRETRAINED, RunFolder
-from decent.files.worker_log import say
 from decent.files.writing import folder_lock, warn_on_os_error
 from decent.runtime.shared.checkpoint_files import Checkpoints
 from decent.runtime.shared.endpoints import Endpoint, Endpoints
+from decent.runtime.shared.waiting import Reminder, name_workers
 from decent.runtime.world import World
 
 POLL_S = 0.1
 ALIVE_S = 5.0
 """how often a worker shows other machines that it is alive"""
-LOG_S = 30.0
-"""after this time the wait is logged, and again each time that it has passed"""
 
 
 def begin(world: World, number: int, workers: int) -> World:
@@ -45,7 +43,8 @@ def begin(world: World, number: int, workers: int) -> World:
     world.report({"phase": number, "state": "starting", "step": 0})
     _move_own_files(folder, world.me, number - 1)
     if workers > 1:
-        _wait_for_others(world, folder)
+        with Reminder(world.me, world.report) as reminder:
+            _wait_for_others(world, folder, reminder)
     if not world.config.apart:
         _move_merged_model(folder, number - 1)
     return world
@@ -84,7 +83,7 @@ def _move_own_files(folder: Path, me: int, before: int) -> None:
     files.checkpoint_list.unlink(missing_ok=True)
 
 
-def _wait_for_others(world: World, folder: Path) -> None:
+def _wait_for_others(world: World, folder: Path, reminder: Reminder) -> None:
     """Wait until the other workers have reached this phase or have ended.
 
     If a worker ends, the supervisor of its machine publishes that. If the whole machine is lost,
@@ -93,8 +92,7 @@ def _wait_for_others(world: World, folder: Path) -> None:
     endpoints = Endpoints(folder, phase=world.phase)
     endpoints.publish(world.me, Endpoint(phase=world.phase))
     signs = dict[int, str]()
-    logged_s = time.perf_counter()
-    heard_s = dict.fromkeys(range(world.n), logged_s)
+    heard_s = dict.fromkeys(range(world.n), time.perf_counter())
     while True:
         now_s = time.perf_counter()
         missing = list[int]()
@@ -111,10 +109,7 @@ def _wait_for_others(world: World, folder: Path) -> None:
                 missing.append(worker)
         if not missing:
             return
-        if now_s > logged_s + LOG_S:
-            logged_s = now_s
-            names = ", ".join(map(str, missing))
-            say(f"worker {world.me}: waiting for worker {names} to train again")
+        reminder.remind(f"waiting for {name_workers(missing)} to train again")
         world.stop.save_and_stop_if_signalled(_save_nothing, _save_nothing)
         world.report({})  # raises RuntimeFault if the launcher has ended
         time.sleep(POLL_S)

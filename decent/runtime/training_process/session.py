@@ -36,6 +36,7 @@ from decent.runtime.shared.communicator_process import CommunicatorProcess, Comm
 from decent.runtime.shared.endpoints import Endpoints
 from decent.runtime.shared.locks import TrainingLock, TurnCounter
 from decent.runtime.shared.pacing import Pacer
+from decent.runtime.shared.waiting import IF_STUCK
 from decent.runtime.training_process import async_model_sync, common_start
 from decent.runtime.training_process.async_model_sync import AsyncModelSync
 from decent.runtime.training_process.method import ExchangeMethod
@@ -539,7 +540,7 @@ class PeerSession(Session):
         if answer["parcels"] is None:
             while answer["parcels"] is None:
                 doing = f"waiting for worker {' and '.join(map(str, answer['awaited']))}"
-                say(f"worker {self._world.me}: {doing}")
+                say(f"worker {self._world.me}: {doing}. {IF_STUCK}")
                 self._world.report({"doing": doing})
                 answer = self._communicator.wait_for("parcels")
             self._world.report({"doing": ""})
