@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from itertools import count
 from pathlib import Path
 
@@ -15,6 +17,7 @@ from decent.files.writing import read_json
 from decent.runtime.shared.endpoints import Endpoint, Endpoints
 from decent.runtime.training_process import preparing
 from decent.runtime.world import Phase, World, set_current
+from decent.system.locks import PathLock
 
 
 @pytest.fixture(autouse=True)
@@ -70,3 +73,30 @@ def test_workers_that_train_take_turns(tmp_path: Path) -> None:
     for _ in range(2):
         with decent.first():
             pass
+
+
+def is_turn_free(folder: Path) -> bool:
+    with closing(PathLock(RunFolder(folder).workers / preparing.TURN)) as lock:
+        return lock.acquire(wait=False)
+
+
+@pytest.mark.timeout(10)
+def test_a_turn_includes_nested_blocks_and_their_threads(tmp_path: Path) -> None:
+    RunFolder(tmp_path).workers.mkdir()
+    begin(me=1, n=2, folder=tmp_path, phases=[Phase(1)])
+    with decent.first():
+        with decent.first(), ThreadPoolExecutor() as threads:
+            threads.submit(decent.first()(lambda: None)).result()
+        assert not is_turn_free(tmp_path)
+        with preparing.outside_turn():
+            assert is_turn_free(tmp_path)
+        assert not is_turn_free(tmp_path)
+    assert is_turn_free(tmp_path)
+
+
+def test_a_nested_block_is_not_counted(tmp_path: Path) -> None:
+    """The other workers may skip it, and would then take their next block for this one."""
+    begin(me=0, n=2, folder=tmp_path)
+    with decent.first(), decent.first():
+        pass
+    assert read_json(RunFolder(tmp_path).worker(0).prepared)["calls"] == {"0": True}

@@ -31,7 +31,7 @@ from decent.learning.optimizer import unwrap_optimizers
 from decent.merge import Merge
 from decent.model.inventory import inspect_model
 from decent.runtime.shared.endpoints import Endpoint, Endpoints
-from decent.runtime.training_process import phases
+from decent.runtime.training_process import phases, preparing
 from decent.runtime.training_process.checkpointer import Stateful
 from decent.runtime.training_process.lifecycle import shutdown, start
 from decent.runtime.training_process.lifecycle.control import StopRequestPoller
@@ -315,7 +315,8 @@ class Gossip:
         Raises RuntimeFault if no other worker is left, or if the others have merged without this
         one.
         """
-        self._merger.merge(samples, batches, forward)
+        with preparing.outside_turn():
+            self._merger.merge(samples, batches, forward)
         return self.merged_among
 
     @contextmanager

@@ -3,7 +3,7 @@
 Before training, the first worker of each machine goes first, and the others wait for it. Each
 worker writes to `prepared.json` which of its calls have ended, and how. If the first worker fails
 or dies, the next one takes its place. Once `Gossip` exists, workers are at different steps and must
-not wait for each other to arrive, so they only take turns.
+not wait for each other to arrive, so they only take turns. A call within another one does nothing.
 
 Libraries have functions of their own for this purpose. They would do nothing in a worker, which
 they take for a single process, so they are replaced when their modules are imported.
@@ -15,7 +15,7 @@ import os
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from itertools import count
 from pathlib import Path
 from types import ModuleType
@@ -23,17 +23,18 @@ from typing import Any
 
 from decent.errors import DamagedFile
 from decent.files.run_folder import RunFolder
-from decent.files.worker_log import say
 from decent.files.writing import read_json, write_stored
 from decent.inputs.script import IN_WORKER
 from decent.runtime.shared.endpoints import Endpoints
 from decent.runtime.shared.imports import after_import
+from decent.runtime.shared.waiting import Reminder
 from decent.runtime.world import World, here
+from decent.system.files import NO_LINKS
 from decent.system.locks import PathLock
 
 POLL_S = 0.03
-LOG_S = 30.0
-"""after this time the wait is logged, and again each time that it has passed"""
+TURN = "turn.lock"
+"""the file that a worker locks while it is its turn, next to the workers' folders"""
 REPLACED = {
     "accelerate.state": ("PartialState", "main_process_first", "local_main_process_first"),
     "transformers.training_args": ("TrainingArguments", "main_process_first"),
@@ -49,6 +50,10 @@ _calls = count()
 """numbers the calls of this process"""
 _outcomes: dict[str, bool] = {}
 """whether each call of this process has succeeded, by its number"""
+_is_in_block = False
+"""also for the threads and forks of the block, because the block may wait for them"""
+_turn: PathLock | None = None
+"""the lock, while it is this worker's turn"""
 
 
 @contextmanager
@@ -60,21 +65,33 @@ def first() -> Iterator[None]:
                 download(path)
 
     All workers run the block, so it has to check whether the work is done. If the first worker
-    fails, the next one goes first. A script that runs alone does not wait.
+    fails, the next one goes first. A script that runs alone does not wait. Blocks may be nested.
     """
-    world = here()
-    folder = world.folder
-    if world.rank:  # rank 0 of the worker has the folder
-        folder = Path(os.environ[IN_WORKER])
+    global _is_in_block
+    if _is_in_block:
+        yield
+        return
+    with _choose_order(here()):
+        _is_in_block = True
+        try:
+            yield
+        finally:
+            _is_in_block = False
+
+
+def _choose_order(world: World) -> AbstractContextManager[None]:
+    folder = _run_folder(world)
     if folder is None:
-        with _first_of_process_group():
-            yield
-    elif world.phases:
-        with _one_worker_at_a_time(folder):
-            yield
-    else:
-        with _first_worker_first(folder, world):
-            yield
+        return _first_of_process_group()
+    if world.phases:
+        return _one_worker_at_a_time(folder, world)
+    return _first_worker_first(folder, world)
+
+
+def _run_folder(world: World) -> Path | None:
+    if world.rank:  # rank 0 of the worker has the folder
+        return Path(os.environ[IN_WORKER])
+    return world.folder
 
 
 @contextmanager
@@ -121,17 +138,14 @@ def _publish_outcome(folder: Path, me: int, call: str, succeeded: bool) -> None:
 
 def _wait_for_any_worker(folder: Path, world: World, workers: Sequence[int], call: str) -> None:
     """Wait until one of `workers` has finished the preparation block `call`, or all have failed."""
-    logged_s = time.perf_counter()
-    while True:
-        outcomes = [_has_succeeded(folder, worker, call, len(world.phases)) for worker in workers]
-        if True in outcomes or None not in outcomes:
-            return
-        if time.perf_counter() > logged_s + LOG_S:
-            logged_s = time.perf_counter()
-            first = workers[outcomes.index(None)]
-            say(f"worker {world.me}: waiting for worker {first} to prepare")
-        world.report({})  # raises RuntimeFault if the launcher has ended
-        time.sleep(POLL_S)
+    with Reminder(world.me, world.report) as reminder:
+        while True:
+            outcomes = [_has_succeeded(folder, each, call, len(world.phases)) for each in workers]
+            if True in outcomes or None not in outcomes:
+                return
+            reminder.remind(f"waiting for worker {workers[outcomes.index(None)]} to prepare")
+            world.report({})  # raises RuntimeFault if the launcher has ended
+            time.sleep(POLL_S)
 
 
 def _has_succeeded(folder: Path, worker: int, call: str, trainings: int) -> bool | None:
@@ -151,11 +165,46 @@ def _has_succeeded(folder: Path, worker: int, call: str, trainings: int) -> bool
 
 
 @contextmanager
-def _one_worker_at_a_time(folder: Path) -> Iterator[None]:
+def _one_worker_at_a_time(folder: Path, world: World) -> Iterator[None]:
     """Let one worker at a time run the block."""
-    with closing(PathLock(RunFolder(folder).workers)) as lock:
-        lock.acquire(wait=True)
+    try:
+        _take_turn(folder, world)
         yield
+    finally:
+        _end_turn()
+
+
+@contextmanager
+def outside_turn() -> Iterator[None]:
+    """Give up this worker's turn during a block that waits for the others, if it has the turn."""
+    if _turn is None:
+        yield
+        return
+    _end_turn()
+    yield
+    world = here()
+    folder = _run_folder(world)
+    assert folder is not None
+    _take_turn(folder, world)
+
+
+def _take_turn(folder: Path, world: World) -> None:
+    global _turn
+    path = RunFolder(folder).workers / TURN
+    os.close(os.open(path, os.O_RDONLY | os.O_CREAT | NO_LINKS, 0o666))
+    _turn = PathLock(path)
+    with Reminder(world.me, world.report) as reminder:
+        while not _turn.acquire(wait=False):
+            reminder.remind("waiting for another worker to leave main_process_first or first()")
+            world.report({})  # raises RuntimeFault if the launcher has ended
+            time.sleep(POLL_S)
+
+
+def _end_turn() -> None:
+    global _turn
+    if _turn is not None:
+        _turn.close()
+        _turn = None
 
 
 @contextmanager
