@@ -45,7 +45,7 @@ def test_a_test_waits_while_updates_flow_but_no_longer_than_training_took(
     session = SlowSession(flows_s, met_s)
     monkeypatch.setattr(meetings, "time", session)
     model = SimpleNamespace(learnable=[torch.nn.Parameter(torch.zeros(3))])
-    points = meetings.ModelSyncPoints(session, model, [], lambda: False)
+    points = meetings.ModelSyncPoints(session, model, [], list)
     session.sleep(60)
     points.after_step(1)
     if after_pass:

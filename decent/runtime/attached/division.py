@@ -20,11 +20,13 @@ from decent.runtime.attached.choice import FrameworkInfo, SplitMode, StepSplit
 from decent.runtime.attached.gossip import KEPT, AttachedGossip
 from decent.runtime.attached.loaders import LoaderTracker
 from decent.runtime.attached.losses.tracker import UNSEEN
+from decent.runtime.attached.main_process import first_local_worker
 from decent.runtime.attached.meetings import CREDIT_S, CREDIT_SHARE
 from decent.runtime.attached.model import ScriptModel
 from decent.runtime.attached.random_numbers import GENERATORS
+from decent.runtime.shared.waiting import Reminder, Stalls, name_workers
 from decent.worker.parts.chooser import PartChooser
-from decent.worker.parts.positions import PeerProgress
+from decent.worker.parts.positions import PeerProgress, expected_step_s
 from decent.worker.parts.slices import Grid
 from decent.worker.wire.messages import Job, SharedValue
 
@@ -33,6 +35,10 @@ TELL_S = 0.1
 POLL_S = 0.02
 LATE_LOADER = 3
 """steps within which a script may yet show that its batches come from a loader"""
+STALLED = (
+    "worker {worker} made no step for a long time, so the others went on without it. If the script "
+    "tested or saved its model then, that model lacked this worker's latest steps"
+)
 
 
 @dataclass
@@ -78,6 +84,7 @@ class StepDivision:
         self._told_s = -math.inf
         self._sizes: tuple[int, ...] = ()  # of the parts in the latest step
         self._said = set[str]()
+        self._stalls = Stalls()
         self._shared = deque[SharedValue](maxlen=3)
         self._began_s = time.perf_counter()
         self._waited_s = 0.0  # for shared values
@@ -217,11 +224,11 @@ class StepDivision:
 
     # what the user is told
 
-    def _say_once(self, text: str) -> None:
+    def _say_once(self, text: str, warns: bool = False) -> None:
         if text not in self._said:
             self._said.add(text)
             say(f"worker {self._world.me}, step {self._positions.step}: {text}")
-            if text in (agreement.OTHER_BATCH, agreement.SAME_BATCH):  # which nothing repairs
+            if warns or text in (agreement.OTHER_BATCH, agreement.SAME_BATCH):  # never repaired
                 self._gossip.warn(text)
 
     def _explain_parts(self) -> None:
@@ -353,7 +360,27 @@ class StepDivision:
         has_deadline = self._world.config.work.until is not None
         if self._framework.can_skip and (self.way is SplitMode.NOTHING or has_deadline):
             chooser.skips_to = max(chooser.skips_to, self._gossip.catch_up_step)
-        while not self._gossip.is_stopped and chooser.must_wait(time.perf_counter()):
-            time.sleep(min(POLL_S, max(0.001, self._step_s / 4)))
-            self._gossip.poll_while_waiting()
-            self.exchange()
+        with Reminder(self._world.me, self._world.report) as reminder:
+            while not self._gossip.is_stopped and chooser.must_wait(time.perf_counter()):
+                names = name_workers(self._positions.laggards(0))
+                reminder.remind(f"waiting for {names} to reach step {self._positions.step}")
+                time.sleep(min(POLL_S, max(0.001, self._step_s / 4)))
+                self._gossip.poll_while_waiting()
+                self.exchange()
+
+    def poll_awaited_peers(self) -> list[int]:
+        """Exchange reports, and return the peers that a meeting at this step has to wait for.
+
+        One that has stalled is given up, unless it writes this machine's files.
+        """
+        self.exchange()
+        self._gossip.poll_while_waiting()
+        awaited = []
+        for worker in () if self._gossip.is_stopped else self._positions.laggards(0):
+            step, part, _ = self._positions.peers[worker]
+            step_s = max(expected_step_s(part), part.first_s)
+            if worker != first_local_worker() and self._stalls.has_stalled(worker, step, step_s):
+                self._say_once(STALLED.format(worker=worker), warns=True)
+            else:
+                awaited.append(worker)
+        return awaited

@@ -17,7 +17,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from decent.runtime.attached.model import ParameterSample, ScriptModel
+from decent.runtime.shared.waiting import Reminder, name_workers
 from decent.runtime.training_process.session import PeerSession
+from decent.runtime.world import here
 from decent.worker import Limits
 from decent.worker.continuous.sender import end_s
 
@@ -36,7 +38,7 @@ POLL_S = 0.002
 class ModelSyncPoints:
     """Synchronises this worker's `model` with all peers before the script evaluates or saves it.
 
-    `meanwhile` is called while it waits, and returns whether a peer has yet to reach its step.
+    `meanwhile` is called while it waits, and returns the peers that have yet to reach its step.
     """
 
     def __init__(
@@ -44,7 +46,7 @@ class ModelSyncPoints:
         session: PeerSession,
         model: ScriptModel,
         optimizers: Sequence[Optimizer],
-        meanwhile: Callable[[], bool],
+        meanwhile: Callable[[], Sequence[int]],
     ) -> None:
         self._session = session
         self._learnable = model.learnable
@@ -147,20 +149,26 @@ class ModelSyncPoints:
         start_s = reached_s = flowed_s = time.perf_counter()
         patience_s = self._flush_timeout_s + ANSWER_S
         exchanged = self._session.exchanged_bytes
-        while not self._has_waited and self._session.met_step != self._step:
-            now_s = time.perf_counter()
-            if self._meanwhile():
-                reached_s = now_s
-            if self._session.exchanged_bytes != exchanged:
-                exchanged = self._session.exchanged_bytes
-                flowed_s = min(now_s, reached_s + overtime_s)
-            if now_s > max(reached_s, flowed_s) + patience_s:
-                break
-            time.sleep(POLL_S)
+        with Reminder(here().me, here().report) as reminder:
+            while not self._has_waited and self._session.met_step != self._step:
+                now_s = time.perf_counter()
+                if self._poll_awaited_peers(reminder):
+                    reached_s = now_s
+                if self._session.exchanged_bytes != exchanged:
+                    exchanged = self._session.exchanged_bytes
+                    flowed_s = min(now_s, reached_s + overtime_s)
+                if now_s > max(reached_s, flowed_s) + patience_s:
+                    break
+                time.sleep(POLL_S)
         self._has_waited = True
         late_s = max(0.0, time.perf_counter() - reached_s - patience_s)
         self._spent_overtime_s += late_s
         return reached_s - start_s + late_s
+
+    def _poll_awaited_peers(self, reminder: Reminder) -> Sequence[int]:
+        awaited = self._meanwhile()
+        reminder.remind(f"waiting for the updates of {name_workers(awaited)} at step {self._step}")
+        return awaited
 
     def end(self) -> None:
         """Flush the last changes before the merge, and ignore later writes to the model."""
@@ -188,16 +196,17 @@ class MeansOnDemand(ModelSyncPoints):
         session.meet()
         start_s = reached_s = flowed_s = time.perf_counter()
         exchanged = session.exchanged_bytes
-        while abs(session.met_step) != self._step:
-            now_s = time.perf_counter()
-            if self._meanwhile():
-                reached_s = now_s
-            if session.exchanged_bytes != exchanged:
-                exchanged = session.exchanged_bytes
-                flowed_s = now_s
-            if now_s > max(reached_s, flowed_s) + session.silence_s + ANSWER_S:
-                break
-            time.sleep(POLL_S)
+        with Reminder(here().me, here().report) as reminder:
+            while abs(session.met_step) != self._step:
+                now_s = time.perf_counter()
+                if self._poll_awaited_peers(reminder):
+                    reached_s = now_s
+                if session.exchanged_bytes != exchanged:
+                    exchanged = session.exchanged_bytes
+                    flowed_s = now_s
+                if now_s > max(reached_s, flowed_s) + session.silence_s + ANSWER_S:
+                    break
+                time.sleep(POLL_S)
         return reached_s - start_s
 
     def end(self) -> None:

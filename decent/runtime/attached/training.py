@@ -92,7 +92,7 @@ class ScriptTraining:
         session = self.gossip.peer_session
         if session is not None and (session.keeps_common_model or self.gossip.keeps_in_step):
             kind = ModelSyncPoints if session.keeps_common_model else MeansOnDemand
-            self._meetings = kind(session, self.model, self.optimizers, self._poll_lagging_peers)
+            self._meetings = kind(session, model, self.optimizers, self.division.poll_awaited_peers)
         self._computed_s = time.thread_time()  # before the training
         self._shown_s = 0.0
         self._began_s = time.perf_counter()
@@ -386,11 +386,6 @@ class ScriptTraining:
         self._stepped_s += waited_s
         if not self.skips_current_step:
             self._waited_s += waited_s
-
-    def _poll_lagging_peers(self) -> bool:
-        self.division.exchange()
-        self.gossip.poll_while_waiting()
-        return bool(self._positions.laggards(0)) and not self.gossip.is_stopped
 
     # meetings, and the end
 

@@ -1,0 +1,68 @@
+"""Scripts with which workers could wait for each other, or for themselves, for ever."""
+
+from __future__ import annotations
+
+import pytest
+from real.runs import Project
+
+from attached.compare import Comparison
+from attached.test_loops import AT_BATCH, PLAIN, changed
+from decent.runtime.attached.division import STALLED
+from decent.runtime.shared.waiting import IF_STUCK
+
+pytestmark = pytest.mark.real
+IMPATIENT = """
+from decent.runtime.shared import waiting
+waiting.REMIND_S = waiting.STALLED_S = 1.0
+def stall_until_logged(worker, text):
+    while text not in open(f"{os.environ['NOTES']}/../../run/workers/{worker}/log.txt").read():
+        time.sleep(0.05)
+"""
+TWO_STAGES = """
+import gc, toy, torch
+from accelerate import PartialState
+state = PartialState()
+for stage in range(2):
+    with state.main_process_first(), state.local_main_process_first():
+        {prepare}
+        model = toy.Sums()
+        toy.note(prepared=stage)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for batch in toy.loader("in order", 8):
+        optimizer.zero_grad()
+        model(**batch)["loss"].backward()
+        optimizer.step()
+"""
+
+
+@pytest.mark.parametrize("prepare", ["pass", "model = optimizer = None; gc.collect()"])
+def test_nested_preparations_after_a_training(project: Project, prepare: str) -> None:
+    """TRL nests them. If the model is freed there, the first training merges within the block."""
+    both = Comparison(project, TWO_STAGES.format(prepare=prepare))
+    both.run_together(2).check_merged([0, 1])
+    assert [both.together.noted("prepared", each) for each in (0, 1)] == [[0, 1]] * 2
+
+
+def test_a_meeting_gives_up_a_peer_that_stalls_near_the_end_of_an_epoch(project: Project) -> None:
+    stall = AT_BATCH.format(number=14, action="stall_until_logged(0, 'tested 0')")
+    script = changed(PLAIN, "    model.eval()", "    model.eval(); print('tested', epoch)")
+    run = Comparison(project, stall + IMPATIENT + script).run_together(2)
+    run.check_merged([0, 1])
+    assert STALLED.format(worker=1) in run.summary["notices"]
+
+
+@pytest.mark.parametrize(
+    ("number", "awaited"), [(14, "the updates of worker 0 at step 15"), (17, "worker 0 to reach")]
+)
+def test_a_stalled_main_process_is_awaited_and_named(
+    project: Project, number: int, awaited: str
+) -> None:
+    action = f"stall_until_logged(1, 'waiting for {awaited}'); time.sleep(3)"
+    stall = changed(AT_BATCH.format(number=number, action=action), "ME == 1", "ME == 0")
+    stall += "toy.Sums.pause_s = 0.03\n"
+    both = Comparison(project, stall + IMPATIENT + PLAIN)
+    run = both.run_together(2)
+    run.check_merged([0, 1])
+    both.check_saved_is_merged()
+    assert IF_STUCK in run.log(1)
+    assert STALLED.format(worker=0) not in run.summary["notices"]
