@@ -11,8 +11,9 @@ from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from accelerate.state import PartialState
 
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode
-from decent.runtime.attached.hooks import override_unless_main, wrap_attribute
+from decent.runtime.attached.hooks import override_unless_main
 from decent.runtime.attached.script import ScriptObserver
+from decent.runtime.shared.patching import wrap_attribute
 
 NAME = "Accelerate"
 

@@ -18,8 +18,8 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
 from decent.runtime.attached.choice import FrameworkInfo
-from decent.runtime.attached.hooks import wrap_attribute
 from decent.runtime.attached.script import ScriptObserver
+from decent.runtime.shared.patching import replace_attribute, wrap_attribute
 
 _datasets = WeakValueDictionary[int, Any]()  # by the id of their loader
 _stand_ins = WeakKeyDictionary[Any, Any]()  # by the optimizer of fastai
@@ -31,7 +31,9 @@ def attach(script: ScriptObserver, module: ModuleType) -> None:
         wrap_attribute(module, "find_bs", partial(_size_of_whole_batch, script))
         return
     load: Any = import_module("fastai.data.load")
-    load._loaders = [partial(_iterate, script, load, each) for each in load._loaders]
+    replace_attribute(
+        load, "_loaders", lambda kinds: [partial(_iterate, script, load, each) for each in kinds]
+    )
     wrap_attribute(import_module("fastai.optimizer").Optimizer, "step", partial(_step, script))
     wrap_attribute(module.Learner, "fit", partial(_fit, script))
     wrap_attribute(module.Learner, "one_batch", partial(_train_on, script))

@@ -10,18 +10,19 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from decent.runtime.attached.hooks import wrap_attribute
 from decent.runtime.attached.script import ScriptObserver
+from decent.runtime.shared.patching import replace_attribute, wrap_attribute
 
 
 def attach(script: ScriptObserver, module: ModuleType) -> None:
     """Let each `TorchOptimizer` of this module make its steps through an optimizer of torch."""
     kind = module.TorchOptimizer
     wrap_attribute(kind, "apply", partial(_apply, script))
-    rate = kind.learning_rate
-    kind.learning_rate = rate.getter(
-        lambda optimizer: _scaled_rate(rate.fget(optimizer), optimizer)
-    )
+    replace_attribute(kind, "learning_rate", _with_scaled_rate)
+
+
+def _with_scaled_rate(rate: Any) -> Any:
+    return rate.getter(lambda optimizer: _scaled_rate(rate.fget(optimizer), optimizer))
 
 
 def _apply(

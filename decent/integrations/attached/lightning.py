@@ -13,9 +13,10 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 from decent.files.worker_log import say
 from decent.integrations import lightning_callbacks as callbacks
 from decent.runtime.attached.choice import FrameworkInfo
-from decent.runtime.attached.hooks import override_unless_main, patched_method, wrap_attribute
+from decent.runtime.attached.hooks import override_unless_main
 from decent.runtime.attached.main_process import is_main
 from decent.runtime.attached.script import ScriptObserver
+from decent.runtime.shared.patching import patched_method, wrap_attribute
 
 ONE_PROCESS = {"strategy": "auto", "devices": 1, "num_nodes": 1, "sync_batchnorm": False}
 """arguments with which Lightning starts no further processes"""
@@ -88,7 +89,7 @@ def _fit(
         return original(trainer, *arguments, **options)
     steps = type("Gossip", (_StepCallback, package.Callback), {})(script)
     trainer.callbacks.append(steps)
-    with patched_method(trainer.strategy, "training_step", steps.train_on):
+    with patched_method(package.__name__, trainer.strategy, "training_step", steps.train_on):
         original(trainer, *arguments, **options)
 
 

@@ -13,12 +13,19 @@ from typing import Any
 
 import torch
 
-from decent.runtime.attached.hooks import wrap_attribute
+from decent.errors import ConfigError
 from decent.runtime.attached.script import ScriptObserver
+from decent.runtime.shared.patching import describe_library, wrap_attribute
 
 
 def attach(script: ScriptObserver, module: ModuleType) -> None:
-    """Observe each `DPOptimizer` of this module."""
+    """Observe each `DPOptimizer` of this module. Raises ConfigError if it has none."""
+    if not hasattr(module, "DPOptimizer"):
+        raise ConfigError(
+            f"{describe_library(module.__name__)} lacks DPOptimizer, so decent cannot keep the "
+            "noise of differential privacy secret",
+            remedy="install another version of Opacus or of decent",
+        )
     wrap_attribute(module.DPOptimizer, "__init__", partial(_init_private_optimizer, script))
 
 

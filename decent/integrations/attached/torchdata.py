@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from types import ModuleType
 
-from decent.runtime.attached.hooks import wrap_attribute
 from decent.runtime.attached.script import ScriptObserver
+from decent.runtime.shared.patching import wrap_attribute
 
 
 def attach(script: ScriptObserver, module: ModuleType) -> None:

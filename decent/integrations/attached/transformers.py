@@ -16,9 +16,10 @@ from transformers.trainer_utils import get_last_checkpoint
 from decent.files.worker_log import say
 from decent.integrations import transformers as callbacks
 from decent.runtime.attached.choice import FrameworkInfo
-from decent.runtime.attached.hooks import override_unless_main, patched_method, wrap_attribute
+from decent.runtime.attached.hooks import override_unless_main
 from decent.runtime.attached.main_process import has_main_died, is_main
 from decent.runtime.attached.script import ScriptObserver
+from decent.runtime.shared.patching import patched_method, wrap_attribute
 from decent.runtime.world import here
 
 
@@ -49,8 +50,8 @@ def _train(
         trainer.args.save_strategy = type(trainer.args.save_strategy)("no")
     checkpoint = _local_checkpoint(resume_from_checkpoint, trainer.args.output_dir)
     with (
-        patched_method(trainer, "get_batch_samples", steps.get_batches),
-        patched_method(trainer, "training_step", steps.train_on),
+        patched_method("transformers", trainer, "get_batch_samples", steps.get_batches),
+        patched_method("transformers", trainer, "training_step", steps.train_on),
     ):
         try:
             return original(trainer, checkpoint, *arguments, **options)
@@ -88,7 +89,7 @@ class _StepCallback(callbacks.EvaluationRecorder):
     def __init__(self, script: ScriptObserver, trainer: Any) -> None:
         self._script = script
         self._trainer = proxy(trainer)
-        self._count = 1  # batches in this step
+        self._count = 0  # batches in this step; stays 0 if `get_batches` is never called
         self._number = 0  # of the next one
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
@@ -113,7 +114,7 @@ class _StepCallback(callbacks.EvaluationRecorder):
         training = self._script.current_training
         number = self._number
         self._number += 1
-        if training is None:
+        if training is None or not self._count:
             return original(*arguments, **options)
         own = training.own_batches(self._count)
         if number in own:

@@ -6,7 +6,6 @@ import gc
 import os
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from functools import partial, wraps
 from typing import Any
 
@@ -20,30 +19,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from decent.runtime.attached.main_process import is_main
 from decent.runtime.attached.script import ScriptObserver
-
-
-def wrap_attribute(owner: Any, name: str, replacement: Callable[..., Any]) -> None:
-    """Patch `owner.name`, so that a call runs `replacement(original, *arguments)`."""
-    original = getattr(owner, name)
-
-    @wraps(original)
-    def function(*arguments: Any, **options: Any) -> Any:
-        return replacement(original, *arguments, **options)
-
-    setattr(owner, name, function)
-
-
-@contextmanager
-def patched_method(owner: Any, name: str, replacement: Callable[..., Any]) -> Iterator[None]:
-    """Patch a method of one object during the block; `replacement` gets the original first."""
-    own = vars(owner).get(name)
-    wrap_attribute(owner, name, replacement)
-    try:
-        yield
-    finally:
-        delattr(owner, name)
-        if own is not None:
-            setattr(owner, name, own)
+from decent.runtime.shared.patching import replace_attribute, wrap_attribute
 
 
 def override_unless_main(
@@ -54,17 +30,19 @@ def override_unless_main(
     unless: Callable[[], bool] = lambda: False,
 ) -> None:
     """Let a method or property return `value`, except in the main process, and `unless`."""
-    if is_main():
-        return
-    original = getattr(kind, name)
-    is_property = isinstance(original, property)
-    function = original.fget if is_property else original
 
-    @wraps(function)
-    def answer(*arguments: Any, **options: Any) -> Any:
-        return function(*arguments, **options) if script.has_own_gossip or unless() else value
+    def override(original: Any) -> Any:
+        is_property = isinstance(original, property)
+        function = original.fget if is_property else original
 
-    setattr(kind, name, property(answer) if is_property else answer)
+        @wraps(function)
+        def answer(*arguments: Any, **options: Any) -> Any:
+            return function(*arguments, **options) if script.has_own_gossip or unless() else value
+
+        return property(answer) if is_property else answer
+
+    # The main process has to notice a missing name too.
+    replace_attribute(kind, name, lambda original: original if is_main() else override(original))
 
 
 def install_hooks(script: ScriptObserver) -> None:

@@ -23,6 +23,7 @@ from decent.runtime.attached.files import OwnFiles
 from decent.runtime.attached.script import ScriptObserver
 from decent.runtime.process.written_files import log_written_files
 from decent.runtime.shared.imports import after_import
+from decent.runtime.shared.patching import noting_missing_names
 from decent.runtime.shared.processes import FAILED
 from decent.runtime.shared.project import find_modules
 from decent.runtime.world import World
@@ -110,7 +111,8 @@ def _isolate_script_output(world: World) -> None:
 
 def _attach_to_framework(script: ScriptObserver, module: ModuleType) -> None:
     name = FRAMEWORKS[module.__name__]
-    import_module(f"decent.integrations.attached.{name}").attach(script, module)
+    with noting_missing_names(module.__name__):
+        import_module(f"decent.integrations.attached.{name}").attach(script, module)
 
 
 def _refuse_several_processes(world: World, *_: Any) -> None:
