@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+import decent
 
 pytestmark = pytest.mark.real
 SCRIPT = """
@@ -51,11 +55,36 @@ print(json.dumps(seen))
 """
 
 
+LISTING = """
+import glob, json, os, shutil, sys
+from pathlib import Path
+from decent.runtime.attached.files import OwnFiles
+if sys.argv[1:]:
+    OwnFiles(lambda: None).begin(Path(sys.argv[1]), Path(sys.argv[1], "hidden"), is_main=False)
+Path("out/checkpoint-1").mkdir(parents=True)
+for name in ("top.pt", "old/new.pt", "out/checkpoint-1/model.pt"):
+    Path(name).write_text(name)
+Path("old/removed").unlink()
+shutil.copytree("out", "copy")
+patterns = "*", "*.pt", "**/*.pt", "**", "*/", "old/*", "old/removed", "*/checkpoint-1/model.pt"
+found = [Path().glob(each) for each in patterns]
+found += [glob.glob(each, recursive=True) for each in patterns]
+found += [Path("out").glob("checkpoint-*"), Path("old").rglob("*"), Path("old").iterdir()]
+found += [[each.relative_to(Path.cwd()) for each in Path.cwd().rglob("*.pt")]]
+found += [[each.path for each in os.scandir("out")], [top for top, *_ in os.walk(".")]]
+found += [[each.read_text() for each in Path().rglob("*") if each.is_file()]]
+print(json.dumps([sorted(map(str, each)) for each in found]))
+"""
+"""needs only the standard library"""
+
+
 def contents_of(folder: Path) -> dict[Path, bytes]:
     return {each: each.read_bytes() if each.is_file() else b"" for each in folder.rglob("*")}
 
 
-def test_the_script_sees_what_it_sees_alone(tmp_path: Path) -> None:
+def check_same_view(tmp_path: Path, python: Path | str, script: str) -> None:
+    """Check that `script` prints the same with redirected files, and changes no real one."""
+    variables = os.environ | {"PYTHONPATH": str(Path(decent.__file__).parents[1])}
     seen = []
     for name, arguments in (("alone", []), ("other", [tmp_path / "run"])):
         folder = tmp_path / name
@@ -63,7 +92,23 @@ def test_the_script_sees_what_it_sees_alone(tmp_path: Path) -> None:
         for file in ("kept", "edited", "removed", "folder/inner"):
             (folder / "old" / file).write_text(file)
         before = contents_of(folder)
-        command = [sys.executable, "-c", SCRIPT, *arguments]
-        seen.append(json.loads(subprocess.check_output(command, cwd=folder)))
+        command = [python, "-c", script, *arguments]
+        seen.append(json.loads(subprocess.check_output(command, cwd=folder, env=variables)))
     assert seen[1] == seen[0]
     assert contents_of(folder) == before
+
+
+@pytest.mark.parametrize("script", [SCRIPT, LISTING], ids=["files", "folders"])
+def test_the_script_sees_what_it_sees_alone(tmp_path: Path, script: str) -> None:
+    check_same_view(tmp_path, sys.executable, script)
+
+
+@pytest.mark.skipif(not shutil.which("micromamba"), reason="micromamba is not installed")
+@pytest.mark.parametrize("version", ["3.13", "3.14"])
+def test_folders_are_listed_alike_by_a_newer_python(tmp_path: Path, version: str) -> None:
+    """pathlib lists them in another way in each of these, and decent replaces private names."""
+    home = tmp_path / "python"
+    options = ["--yes", "--quiet", "--override-channels", "--channel", "conda-forge"]
+    subprocess.run(["micromamba", "create", *options, "-p", home, f"python={version}"], check=True)
+    check_same_view(tmp_path, home / "bin/python", LISTING)
+    shutil.rmtree(home)

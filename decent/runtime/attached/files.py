@@ -42,10 +42,9 @@ FUNCTIONS = {
         rename(src):rename replace(src):rename link(src):link symlink(src,dst):write""",
     "shutil": "rmtree(path):remove",
     "subprocess": "Popen.__init__(self,args):start",
-    # These have kept the functions above under private names (glob only in Python 3.13).
+    # These have kept the functions above under private names.
     "tarfile": "bltn_open(file):open",
     "bz2": "_builtin_open(file):open",
-    "glob": "_StringGlobber.scandir(path):scan _StringGlobber.lstat(path):read",
     "sqlite3": "connect(database):connect dbapi2.connect(database):connect",
     "torch": """save(obj,f):write load(f):read
         ScriptModule.save(self,filename):write jit.load(f):read""",
@@ -64,6 +63,10 @@ FUNCTIONS = {
     "cv2": "imwrite(filename):write imread(filename):read",
 }
 """module → its functions, as `name(parameters up to the path):method of OwnFiles`"""
+if sys.version_info[:2] == (3, 13):  # later, this `scandir` calls that of os, and returns triples
+    FUNCTIONS["glob"] = "_StringGlobber.scandir(path):scan _StringGlobber.lstat(path):read"
+elif WINDOWS:
+    FUNCTIONS["glob"] = "_StringGlobber.lexists(path):read"
 if WINDOWS:  # where these bypass the module os since Python 3.12
     FUNCTIONS["ntpath"] = "exists(path):read lexists(path):read isfile(path):read isdir(s):read"
     FUNCTIONS["_winapi"] = "CopyFile2(existing_file_name):link"
@@ -291,7 +294,9 @@ class OwnFiles:
 
     def _scan(self, call: Call, path: Any) -> Any:
         entries = self._overlay.entries(path)
-        return self._read(call, path) if entries is None else _ScandirIterator(iter(entries))
+        if entries is None:
+            return self._read(call, path)
+        return _ScandirIterator(_Entry(each, os.path.join(path, each.name)) for each in entries)
 
     # A command that names one of the worker's files runs in the hidden copy of the current folder.
 
@@ -323,6 +328,20 @@ class OwnFiles:
         elif "cwd" in options:
             options["cwd"] = self._overlay.for_reading(options["cwd"])
         return call(command, *more, **options)
+
+
+class _Entry:
+    """An `entry` of a real or a hidden folder, under the `path` by which the script knows it."""
+
+    def __init__(self, entry: os.DirEntry[str], path: str) -> None:
+        self._entry = entry
+        self.path = path
+
+    def __fspath__(self) -> str:
+        return self.path
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._entry, name)
 
 
 class _ScandirIterator(Iterator[Any], AbstractContextManager[Any]):
