@@ -71,7 +71,7 @@ class ModelSyncPoints:
     @property
     def has_missed_mean(self) -> bool:
         """True if the script has only this worker's model, which may be far from the others."""
-        return False
+        return not (self.has_common_model or self._is_model_unchanged())
 
     @property
     def exchanging_s(self) -> float:
