@@ -72,6 +72,12 @@ DIVIDED = {
             f'0 * {LOSS} + ((model.net(batch["x"]) - batch["labels"]) ** 2).sum()',
         ),
     ),
+    "a sum that is added later": changed(
+        Habits(optimizer="SGD(model.parameters(), lr=0.003)").script(),
+        LOSS,
+        f'0 * {LOSS} + (z := model.net(batch["x"])).square().sum() / len(z)'
+        ' + (0.5 * (z - batch["labels"]).square().sum() if step > 8 else 0)',
+    ),
     "two optimizers": changed(
         PLAIN,
         *("Adam(model.parameters()", "Adam([model.net.weight]"),
@@ -113,6 +119,7 @@ CONTRAST = "(lambda z: 1e-6 * (z @ z.T).mean())(model.net(batch['x']))"
 WHOLE = {
     "only one sample": Habits(size=1, accumulated=8).script(),
     "compares the samples": changed(PLAIN, LOSS, f"{LOSS} + {CONTRAST}"),
+    "how each term": changed(PLAIN, LOSS, f"{LOSS} + 1e-6 * model.net(batch['x']).norm()"),
     "batch norm": changed(PLAIN, "toy.Sums()", "toy.Sums()\nmodel.norm = torch.nn.BatchNorm1d(1)"),
     "fails on a smaller batch": changed(PLAIN, LOSS, f"{LOSS} + 0 * batch['x'].view(8, 4).sum()"),
     "work.batches": PLAIN,

@@ -17,7 +17,8 @@ from torch.nn import functional as f
 from torch.utils.checkpoint import checkpoint
 
 from decent.runtime.attached.losses import tracker
-from decent.runtime.attached.losses.tracker import COMPARISONS, LossTracker
+from decent.runtime.attached.losses.history import COMPARISONS
+from decent.runtime.attached.losses.tracker import LossTracker
 
 SIZE = 16
 """also the width of the model, so that no axis can be recognised by its length"""
@@ -54,6 +55,10 @@ class Batch(NamedTuple):
         return torch.arange(len(self.x))
 
     @property
+    def weights(self) -> Tensor:
+        return nn.utils.parameters_to_vector(self.model.parameters())
+
+    @property
     def penalty(self) -> Tensor:
         return sum(each.square().sum() for each in self.model.parameters())
 
@@ -77,6 +82,12 @@ def as_in_detectors(b: Batch, objects: float | Tensor = 1) -> Tensor:
 def preferences(b: Batch) -> Tensor:
     chosen, rejected = b.model(torch.cat([b.x, b.y])).sum(1).chunk(2)
     return -f.logsigmoid(chosen - rejected).mean()
+
+
+def mixup(b: Batch) -> Tensor:
+    share = float(b.model.share)
+    losses = [f.cross_entropy(b.z, y, label_smoothing=0.1) for y in (b.classes, b.y.argmin(1))]
+    return share * losses[0] + (1 - share) * losses[1]
 
 
 def ctc(b: Batch) -> Tensor:
@@ -150,6 +161,13 @@ EQUAL: dict[str, Loss] = {
     "preferences": preferences,
     "CTC": ctc,
     "Dice of each sample": lambda b: dice(b, (1,)),
+    "a term that is still off": lambda b: b.squares.sum() + 0 * b.z.exp().sum(),
+    "sum and a vector of weights": lambda b: b.squares.sum() + b.weights.abs().sum(),
+    "sum and penalty by the length": lambda b: (b.squares.sum() + b.penalty) / len(b.x),
+    "penalty times the length": lambda b: b.squares.sum() + b.penalty * len(b.x) / 100,
+    "added to a vector": lambda b: torch.zeros(1) + b.squares.sum() + b.z.mean() + b.penalty,
+    "stacked terms": lambda b: torch.stack([b.squares.sum(), b.z.mean(), b.penalty]).sum(),
+    "mixup": mixup,
 }
 COUPLED: dict[str, Loss] = {
     "contrast": lambda b: f.cross_entropy(b.z @ b.model(b.y).T, b.own),
@@ -174,11 +192,9 @@ NAMED: dict[str, tuple[Loss, str]] = {
     "weighted classes": (lambda b: f.cross_entropy(b.z, b.classes, 1.0 + torch.arange(16)), "over"),
     "weighted mean": (lambda b: (b.squares * b.y.exp()).sum() / b.y.exp().sum(), "is a mean"),
     "root of the mean": (lambda b: b.squares.mean().sqrt(), "is a mean"),
-    "Dice of the batch": (lambda b: dice(b, (0, 1)), "is a mean"),
     "Dice of each class": (lambda b: dice(b, (0,)), "is a mean"),
     "count and length": (lambda b: b.squares.sum() / (b.y > -1).sum() * len(b.x), "work.loss="),
     "detector": (lambda b: as_in_detectors(b, b.y.exp().mean()), "is a sum"),
-    "a term that is still off": (lambda b: b.squares.sum() + 0 * b.z.exp().sum(), "is a sum"),
     "fused sum": (lambda b: Fused.apply(b.errors), "work.loss="),
     "fused mean": (lambda b: Fused.apply(b.errors / len(b.x) ** 0.5), "is a mean"),
 }
@@ -190,6 +206,7 @@ class Workers:
     def __init__(self, loss: Loss, parts: tuple[int, ...], stated: str = "auto") -> None:
         torch.manual_seed(0)
         self.model = nn.Sequential(nn.Linear(SIZE, SIZE), nn.Tanh(), nn.Linear(SIZE, SIZE))
+        self.model.share = 0.5
         self.loss = loss
         self._parts = parts
         first = LossTracker(stated)
@@ -208,6 +225,7 @@ class Workers:
     def step(self) -> tuple[Tensor, Tensor]:
         """Return the weighted mean of the workers' gradients, and that of the whole batch."""
         x, y = torch.randn(2, SIZE, SIZE)
+        self.model.share = x[0, 0].sigmoid()
         whole = self.gradient(x, y)
         parts = zip(x.split(self._parts), y.split(self._parts), self.trackers, strict=True)
         return sum(len(each[0]) / SIZE * self.gradient(*each) for each in parts), whole
@@ -221,6 +239,7 @@ def test_parts_have_the_gradient_of_the_whole_batch(name: str, parts: tuple[int,
         torch.testing.assert_close(*workers.step(), rtol=1e-4, atol=1e-4)
     for each in workers.trackers:
         assert not each.couples_samples
+        assert not each.is_unclear
         assert each.differences == []
 
 
@@ -245,6 +264,7 @@ def test_other_differences_are_named(name: str, parts: tuple[int, ...]) -> None:
     assert together.norm() < 1.3 * whole.norm()
     for each in workers.trackers:
         assert not each.couples_samples
+        assert not each.is_unclear
         [said] = each.differences
         assert words in said
 
@@ -268,6 +288,85 @@ def test_a_loss_that_changes_asks_for_a_whole_batch() -> None:
         assert each.needs_other_size
         workers.gradient(*torch.randn(2, SIZE, SIZE), each)
     torch.testing.assert_close(*workers.step())
+
+
+UNCLEAR: dict[str, Loss] = {
+    "Dice of the batch": lambda b: dice(b, (0, 1)),
+    "sum and Dice": lambda b: b.squares.sum() + dice(b, (0, 1)),
+    "mean and norm": lambda b: b.squares.mean() + b.z.norm(),
+    "mean and a mean by the length": lambda b: b.squares.mean() + b.z.abs().mean() / len(b.x),
+    "mean and sum in one": lambda b: (b.squares / len(b.x) + b.z.exp()).sum(),
+    "mean and fused sum": lambda b: b.z.abs().mean() + Fused.apply(b.errors),
+}
+
+
+@pytest.mark.parametrize("name", UNCLEAR)
+def test_an_unclear_term_among_others_needs_whole_batches(name: str) -> None:
+    workers = Workers(UNCLEAR[name], (12, 4))
+    workers.step()
+    assert all(each.is_unclear for each in workers.trackers)
+
+
+def test_a_stated_sum_leaves_penalties_as_they_are() -> None:
+    workers = Workers(EQUAL["sum and a vector of weights"], (12, 4), "sum")
+    torch.testing.assert_close(*workers.step(), rtol=1e-4, atol=1e-4)
+
+
+def test_a_divisor_that_changes_is_measured_again() -> None:
+    workers = Workers(EQUAL["sum by the length"], (8, 8))
+    for _ in range(COMPARISONS):
+        workers.step()
+    workers.loss = EQUAL["sum by a constant"]
+    workers.step()
+    for each in workers.trackers:
+        assert each.needs_other_size
+        workers.gradient(*torch.randn(2, SIZE, SIZE), each)
+    torch.testing.assert_close(*workers.step())
+
+
+def test_a_rare_term_that_no_whole_batch_has_shown_needs_whole_batches() -> None:
+    workers = Workers(EQUAL["mean of sums"], (8, 8))
+    first = workers.trackers[0]
+    for is_repeated in (False, True):
+        workers.loss = lambda b: b.squares.sum(1).mean() + b.z.abs().sum()
+        workers.step()
+        assert first.is_unclear == is_repeated
+        workers.loss = EQUAL["mean of sums"]
+        for _ in range(tracker.PATIENCE):
+            assert first.needs_other_size != is_repeated
+            workers.gradient(*torch.randn(2, SIZE, SIZE), first)
+
+
+@pytest.fixture
+def torch_2_9(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hide what torch tells about the hooks of saved tensors from 2.10 on."""
+    monkeypatch.delattr(torch._C._autograd.SavedTensor, "unpack_hook", raising=False)
+
+
+@pytest.mark.usefixtures("torch_2_9")
+def test_older_torch_computes_no_chunk_again_for_a_measurement() -> None:
+    calls = []
+
+    def summed(z: Tensor, classes: Tensor) -> Tensor:
+        calls.append(len(z))
+        return f.cross_entropy(2 * z, classes, reduction="sum")
+
+    def chunked(b: Batch) -> Tensor:
+        chunks = zip(b.z.split(2), b.classes.split(2), strict=True)
+        return sum(checkpoint(summed, *each, use_reentrant=False) for each in chunks) / len(b.x)
+
+    workers = Workers(chunked, (12, 4))
+    assert sum(calls) == 2 * SIZE  # once forward, and once in the backward pass
+    torch.testing.assert_close(*workers.step())
+    assert sum(calls) == 6 * SIZE
+
+
+@pytest.mark.usefixtures("torch_2_9")
+def test_older_torch_measures_other_losses_as_well() -> None:
+    for loss in EQUAL.values():
+        torch.testing.assert_close(*Workers(loss, (12, 4)).step(), rtol=1e-4, atol=1e-4)
+    for loss in COUPLED.values():
+        assert Workers(loss, (8, 8)).trackers[0].couples_samples
 
 
 FEW_LABELS: dict[str, Callable[[Batch, Tensor], Tensor]] = {

@@ -16,6 +16,10 @@ LEAST_FOR_NORM = 8
 FINE = 4
 """With so many accumulated batches for each worker, these are divided in any case."""
 COUPLED = "the loss compares the samples of a batch with each other"
+UNCLEAR = (
+    "decent cannot tell how each term of the loss grows with the batch (if all are means over "
+    "samples, or all are sums, use --set work.loss=mean or sum)"
+)
 CONTRACT = (
     "Steps, schedules, evaluations and files stay as alone. Printed training losses and accuracies "
     "cover only this worker's samples, as under DDP: a sum that is divided by the size of the data "
@@ -107,6 +111,13 @@ def choose_step_split(
     return by_batch
 
 
+def why_loss_needs_whole(sources: Sequence[LoaderUsage]) -> str:
+    """Explain why a loss on these `sources` needs whole batches; empty if none does."""
+    if any(each.losses.couples_samples for each in sources):
+        return COUPLED
+    return UNCLEAR if any(each.losses.is_unclear for each in sources) else ""
+
+
 def _choose_batch_split(sources: Sequence[LoaderUsage], has_batch_norm: bool) -> StepSplit:
     if not sources:
         return whole_batches("the script's batches do not come from a DataLoader", SMALLER)
@@ -115,8 +126,8 @@ def _choose_batch_split(sources: Sequence[LoaderUsage], has_batch_norm: bool) ->
         return whole_batches("a step has only one sample", f"{FEWER_STEPS}, or use a larger batch")
     if any(each.has_groups for each in sources):
         return whole_batches("a batch has groups of equal samples")
-    if any(each.losses.couples_samples for each in sources):
-        return whole_batches(COUPLED)
+    if because := why_loss_needs_whole(sources):
+        return whole_batches(because)
     if has_batch_norm and size < 2 * LEAST_FOR_NORM:
         return whole_batches(f"a part of a batch of {size} samples is too small for batch norm")
     return StepSplit(SplitMode.BATCH, size, LEAST_FOR_NORM if has_batch_norm else 1)

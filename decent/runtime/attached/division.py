@@ -162,10 +162,11 @@ class StepDivision:
     def _review_split(self) -> None:
         peers = self._positions.peers
         losses = [each.losses for each in self._loaders.training]
+        because = choice.why_loss_needs_whole(self._loaders.training)
         if self.way is SplitMode.BATCH and self._loaders.has_skipped_parts:
             self._set_split(choice.whole_batches("the script skips smaller batches"))
-        elif self.way is SplitMode.BATCH and any(each.couples_samples for each in losses):
-            self._set_split(choice.whole_batches(choice.COUPLED))
+        elif self.way is SplitMode.BATCH and because:
+            self._set_split(choice.whole_batches(because))
         elif any(each.part.is_whole for each in peers.values()):
             self._set_split(choice.whole_batches("another worker cannot divide them"))
         elif self._gossip.knows_all and not peers and self._gossip.peers_with_other_data():

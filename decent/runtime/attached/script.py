@@ -30,6 +30,7 @@ from decent.runtime.attached.choice import FrameworkInfo, SplitMode
 from decent.runtime.attached.files import OwnFiles
 from decent.runtime.attached.loaders import LoaderTracker, Start
 from decent.runtime.attached.losses import graph
+from decent.runtime.attached.losses.terms import Terms
 from decent.runtime.attached.main_process import LocalBarriers, first_local_worker
 from decent.runtime.attached.model import ScriptModel, optimized_parameters
 from decent.runtime.attached.own_steps import OwnSteps
@@ -290,7 +291,7 @@ class ScriptObserver:
         if training is not None:
             training.on_loss(loss)
             factor = training.gradient_factor
-            if factor > 1 and not (graph.terms(loss) or _has_parameters(loss)):
+            if factor > 1 and not (Terms(loss).have_samples or _has_parameters(loss)):
                 factor = 1.0  # it only hands on cached gradients, which have the factor already
         world = here()
         may_divide = world.n > 1 and world.config.work.batches == "auto"

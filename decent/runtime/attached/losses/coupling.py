@@ -9,6 +9,8 @@ notices such losses.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import torch
 from torch import Tensor
 
@@ -21,10 +23,10 @@ MOST_SUMS = 16
 """that are looked into, for each pick"""
 
 
-def couples_samples(loss: Tensor, samples: int) -> bool:
-    """Return whether `loss` compares some of the `samples` of its batch with each other."""
+def couples_samples(terms: Sequence[Edge], samples: int) -> bool:
+    """Return whether `terms` compare some of the `samples` of their batch with each other."""
     for pick in PICKS:
-        sums = [(Edge.of(loss), 0)]
+        sums = [(terms[int(pick * len(terms))], 0)]
         for _ in range(MOST_SUMS):
             if sums and _follow_value(*sums.pop(0), samples, pick, sums):
                 return True

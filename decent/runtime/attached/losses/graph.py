@@ -1,7 +1,8 @@
 """Send gradients through the last operations of a loss, without a trace in the script's training.
 
 The nodes of autograd are called directly, so no hook runs and no saved tensor is freed. Their
-`_input_metadata` and `_sequence_nr` are private. They exist from torch 2.6, the lowest supported.
+`_input_metadata`, `_sequence_nr` and saved tensors are private. They exist from torch 2.6, the
+lowest supported.
 """
 
 from __future__ import annotations
@@ -9,11 +10,13 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterator, Mapping
+from functools import cache
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.autograd.function import BackwardCFunction
+from torch.autograd.graph import disable_saved_tensors_hooks
 
 LAYERS = re.compile("[Mm][mv]Back|Linear|Conv|Embedding|Index|BatchNorm")
 """operations that apply weights to data, even if the result happens to be no larger than they"""
@@ -48,32 +51,43 @@ class Edge(NamedTuple):
         return [Edge(*each) for each in self.node.next_functions if each[0] is not None]
 
 
-def walk(loss: Tensor, passes: Callable[[Edge], bool] = lambda _: True) -> Iterator[Edge]:
-    """Yield each tensor in the graph of `loss` once, but none behind one that fails `passes`."""
-    left = [Edge.of(loss)] if loss.grad_fn else []
+def walk(start: Edge) -> Iterator[Edge]:
+    """Yield each tensor in the graph of `start` once."""
+    left = [start] if start.node else []
     seen = set[Edge]()
     while left:
         edge = left.pop()
         if edge not in seen:
             seen.add(edge)
             yield edge
-            if passes(edge):
-                left += edge.inputs[::-1]
+            left += edge.inputs[::-1]
 
 
 def leaves(loss: Tensor) -> Iterator[Tensor]:
     """Return the tensors that get a gradient from `loss`."""
-    return (each.node.variable for each in walk(loss) if hasattr(each.node, "variable"))
+    return (each.node.variable for each in walk(Edge.of(loss)) if hasattr(each.node, "variable"))
 
 
-def combines_scalars(edge: Edge) -> bool:
-    return not any(each.shape for each in [edge, *edge.inputs])
-
-
-def terms(loss: Tensor) -> list[Edge]:
-    """Return the scalars into which `loss` reduces its samples. Penalties on weights are none."""
-    found = walk(loss, combines_scalars)
-    return [each for each in found if not (combines_scalars(each) or is_weight(each))]
+def factor_of(node: Any) -> float | None:
+    """Return the size of the constant by which `node` multiplies its operand, if it does that."""
+    name = node.name()
+    if not name.startswith(("MulBackward", "DivBackward")):
+        return None
+    first, *second = (each is not None for each, _ in node.next_functions)
+    divides = name.startswith("Div")
+    if (any(second) and (first or divides)) or is_opaque(node):
+        return None
+    try:
+        value = node._saved_other if first else node._saved_self
+        if isinstance(value, Tensor):
+            if value.ndim:
+                return None
+            value = value.tolist()  # under a dispatch mode, item() fails for Python's numbers
+    except RuntimeError:  # it was freed, in a branch that this backward pass may leave out
+        return None
+    if divides:
+        return 1 / abs(value) if value else math.inf
+    return float(abs(value))
 
 
 def is_weight(edge: Edge) -> bool:
@@ -84,7 +98,7 @@ def is_weight(edge: Edge) -> bool:
 def _largest_parameter(edge: Edge, depth: int) -> int:
     if not edge.inputs:
         return edge.size
-    if not depth or LAYERS.search(edge.node.name()) or _is_custom(edge.node):
+    if not depth or LAYERS.search(edge.node.name()) or is_custom(edge.node):
         return 0
     largest = 0
     for each in edge.inputs:
@@ -94,16 +108,37 @@ def _largest_parameter(edge: Edge, depth: int) -> int:
     return largest if edge.size <= largest else 0
 
 
-def _is_custom(node: Any) -> bool:
+def is_custom(node: Any) -> bool:
     return isinstance(node, BackwardCFunction) or "CppNode" in node.name()
 
 
 def is_opaque(node: Any) -> bool:
     """Return whether calling `node` would run other code than torch's, such as compiled code."""
-    if _is_custom(node):
+    if is_custom(node):
         return True
-    saved = (getattr(node, name) for name in dir(node) if name.startswith("_raw_saved_"))
-    return any(getattr(each, "unpack_hook", None) for each in saved)
+    kind: type = type(node)
+    return any(_has_hook(node, name) for name in _saved_tensors(kind))
+
+
+@cache
+def _saved_tensors(kind: type) -> list[str]:
+    return [name.removeprefix("_raw") for name in dir(kind) if name.startswith("_raw_saved_")]
+
+
+def _has_hook(node: Any, name: str) -> bool:
+    """Return whether a hook restores a saved tensor, as in a checkpointed function."""
+    saved = getattr(node, f"_raw{name}")
+    tensors = saved if isinstance(saved, tuple) else [saved]
+    if all(hasattr(each, "unpack_hook") for each in tensors):
+        return any(each.unpack_hook for each in tensors)
+    # torch tells that only from 2.10 on. But a checkpoint needs further hooks to compute its
+    # tensors again, so it fails here before it has computed any.
+    try:
+        with disable_saved_tensors_hooks("decent is measuring the loss"):
+            getattr(node, name)
+    except RuntimeError:
+        return True
+    return False
 
 
 def is_model_output(edge: Edge) -> bool:
@@ -145,13 +180,13 @@ def flow(
             continue
         for operand, part in step_back(edge.node, {edge.number: gradient}):
             waiting[operand] = waiting[operand] + part if operand in waiting else part
-            depths[operand] = depths[edge] + bool(edge.shape)
+            depths[operand] = depths[edge] + (edge.size > 1)
 
 
 def saved_data(loss: Tensor) -> list[Tensor]:
     """Return the inputs that the model's first layers have saved, and the targets of the loss."""
     found = []
-    for edge in walk(loss):
+    for edge in walk(Edge.of(loss)):
         names = ["_saved_target"]
         if LAYERS.search(edge.node.name()) and all(map(is_weight, edge.inputs)):
             names = [name for name in dir(edge.node) if name.startswith("_saved_")]

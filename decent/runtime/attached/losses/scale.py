@@ -11,17 +11,21 @@ import math
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from itertools import islice
 
 import torch
 from torch import Tensor
 
 from decent.runtime.attached.losses import graph
 from decent.runtime.attached.losses.graph import Edge
+from decent.runtime.attached.losses.terms import Group, Terms
 
 TORCH_MEAN = 1
 """torch's number for reduction="mean"; 0 is "none\""""
 TOLERANCE = 0.015
 """covers the rounding of bfloat16"""
+MOST_SHAPES = 1000
+"""tensors that are looked at to find out whether a term depends on the batch"""
 
 
 class Scale(Enum):
@@ -31,6 +35,10 @@ class Scale(Enum):
     SUM = auto()
     COUNTED = auto()
     """a mean over tokens or labels, of which samples have different numbers"""
+    SHARED = auto()
+    """a penalty that is divided by the number of samples"""
+    MIXED = auto()
+    """both means and sums, which no single factor fits"""
     UNCHANGED = auto()
     UNCLEAR = auto()
 
@@ -43,6 +51,8 @@ class Weights:
     count: float
     inputs: dict[int, Weights] = field(default_factory=dict)
     """the operands for which that holds too, by their positions"""
+    is_scaled: bool = False
+    """whether it is its operand times a number"""
 
     def __iter__(self) -> Iterator[Weights]:
         yield self
@@ -51,24 +61,33 @@ class Weights:
 
 
 class Reading:
-    """The weights in one `loss`, on a batch of so many `samples`."""
+    """The weights in one `group` of the `terms` of a `loss`, on a batch of so many `samples`."""
 
-    def __init__(self, loss: Tensor, samples: int) -> None:
+    def __init__(self, loss: Tensor, terms: Terms, group: Group, samples: int) -> None:
         self.samples = samples
         self.value = loss.item()
+        self.factors = group.factors
         self.has_pairs = False
         """whether a tensor has both a row and a column for each sample"""
-        self.is_opaque = False
-        """whether compiled code, or a custom function, reduces the samples"""
+        self.is_weight = all(map(graph.is_weight, group.edges))
         start = Edge.of(loss), torch.ones_like(loss)
-        reached = dict(graph.flow(*start, lambda edge, _: graph.combines_scalars(edge)))
+        reached = dict(graph.flow(*start, lambda edge, _: edge in terms.combining))
+        self.is_opaque = any(e not in reached or graph.is_opaque(e.node) for e in group.edges)
+        """whether compiled code, or a custom function, reduces the samples"""
         self.terms = []
-        for term in graph.terms(loss):
-            self.is_opaque |= term not in reached or graph.is_opaque(term.node)
+        for term in group.edges:
             weights = self._read(term, reached[term], set()) if term in reached else None
             self.terms.append(weights or Weights(math.nan, 1))
+        has_values = any(each.size for term in group.edges for each in term.inputs)
+        has_weights = any(each.count for each in self.terms)
+        self.is_blank = not (has_values and has_weights and 0 < abs(self.value) < math.inf)
+        """whether this batch shows nothing, because it has no labels for the terms"""
+        tensors = [*islice(graph.walk(group.edges[-1]), MOST_SHAPES)]
+        is_hidden = any(graph.is_custom(each.node) for each in tensors)
+        self._shapes = None if is_hidden else (len(group.edges), [each.shape for each in tensors])
         shows_weights = any(each.count != 1 for term in self.terms for each in term)
-        if len(self.terms) == 1 and self.value and not self.is_opaque and not shows_weights:
+        is_alone = len(terms.groups) == len(self.terms) == 1
+        if is_alone and self.value and not self.is_opaque and not shows_weights:
             # Norms and dot products show no weight. If L = w·Σe², it is |∇L|² / 4L.
             outputs = graph.flow(*start, lambda *_: True)
             squares = sum(float(each.abs().float().square().sum()) for _, each in outputs)
@@ -78,16 +97,30 @@ class Reading:
     def is_plain_mean(self) -> bool:
         """True if the weights of each term add up to 1."""
         return all(
-            any(each.count > 1 and _is_close(each.weight * each.count, 1) for each in term)
+            any(each.count > 1 and is_close(each.weight * each.count, 1) for each in term)
             for term in self.terms
         )
 
+    @property
+    def total_weight(self) -> float:
+        """The sum of the weights of all values that the terms add up; NaN if some show none."""
+        least = min(2, self.samples)
+        return sum(
+            next((each.weight * each.count for each in term if each.count >= least), math.nan)
+            for term in self.terms
+        )
+
+    def has_shapes_of(self, other: Reading) -> bool:
+        """Return whether the terms were computed from tensors of the same shapes in `other`."""
+        return self._shapes is not None and self._shapes == other._shapes
+
     def _read(self, edge: Edge, gradient: Tensor, seen: set[Edge]) -> Weights | None:
-        weights = _uniform_weights(gradient)
+        weights = uniform_weights(gradient)
         if weights is None or not weights.count or edge in seen or len(seen) > graph.DEPTH:
             return weights
         seen.add(edge)
-        self.has_pairs |= any(each.shape == (self.samples,) * 2 for each in edge.inputs)
+        pairs = self.samples, self.samples
+        self.has_pairs |= self.samples > 1 and any(each.shape == pairs for each in edge.inputs)
         if graph.is_model_output(edge):
             return weights
         if reduction := getattr(edge.node, "_saved_reduction", 0):
@@ -96,13 +129,14 @@ class Reading:
             divisor = count if reduction == TORCH_MEAN and count else 1
             weights.inputs[0] = Weights(weights.weight / divisor, count)
             return weights
+        weights.is_scaled = graph.factor_of(edge.node) is not None
         for position, operand in enumerate(graph.step_back(edge.node, {edge.number: gradient})):
             if (found := self._read(*operand, seen)) and found.count:
                 weights.inputs[position] = found
         return weights
 
 
-def _uniform_weights(gradient: Tensor) -> Weights | None:
+def uniform_weights(gradient: Tensor) -> Weights | None:
     count = int(gradient.count_nonzero())
     if not count:
         return Weights(0.0, 0)
@@ -111,12 +145,35 @@ def _uniform_weights(gradient: Tensor) -> Weights | None:
     return Weights(float(weight), count) if (sizes == weight).count_nonzero() == count else None
 
 
-def compare(first: Reading, second: Reading) -> list[Scale]:
-    """Return the scale of each term; a single one if the number of terms follows the batch."""
+def compare(first: Reading, second: Reading) -> Scale:
+    """Return the scale that a group of terms shows on two batches of different sizes."""
     ratio = second.samples / first.samples
+    if first.has_shapes_of(second):
+        factors = zip(first.factors, second.factors, strict=True)
+        return _one_for_all({_compare_penalty(*each, ratio) for each in factors})
+    shown = Scale.UNCLEAR
     if len(first.terms) == len(second.terms):
-        return [_compare(*pair, ratio) for pair in zip(first.terms, second.terms, strict=True)]
-    return [_compare(_as_one(first.terms), _as_one(second.terms), ratio)]
+        pairs = zip(first.terms, second.terms, strict=True)
+        shown = _one_for_all({_compare(*each, ratio) for each in pairs})
+    elif len({*first.factors}) == len({*second.factors}) == 1:  # their number follows the batch
+        shown = _compare(_as_one(first.terms), _as_one(second.terms), ratio)
+    is_blend = len(first.terms) + len(second.terms) > 2 and shown in (Scale.UNCLEAR, Scale.MIXED)
+    if is_blend and math.isclose(first.total_weight, second.total_weight, rel_tol=1e-5):
+        return Scale.MEAN  # as in mixup, the terms only trade weight with each other
+    return shown
+
+
+def _compare_penalty(first: float, second: float, ratio: float) -> Scale:
+    """Compare the factors of a term that is computed without the batch."""
+    scales = {Scale.MEAN: 1, Scale.SUM: ratio, Scale.SHARED: 1 / ratio}
+    return next((k for k, v in scales.items() if is_close(first * v, second)), Scale.UNCLEAR)
+
+
+def _one_for_all(scales: set[Scale]) -> Scale:
+    """Return the scale of tensors that can only get the same factor."""
+    if Scale.MIXED in scales or {Scale.MEAN, Scale.SUM} <= scales:
+        return Scale.MIXED
+    return Scale.UNCHANGED if scales == {Scale.UNCHANGED} else combine(scales)
 
 
 def _as_one(terms: list[Weights]) -> Weights:
@@ -128,21 +185,21 @@ def _compare(first: Weights, second: Weights, ratio: float) -> Scale:
     common = first.inputs.keys() & second.inputs.keys()
     deeper = {_compare(first.inputs[k], second.inputs[k], ratio) for k in common}
     if clear := deeper - {Scale.UNCHANGED, Scale.UNCLEAR}:
-        return combine(clear)
+        return _one_for_all(clear)
     if not (first.count and second.count and math.isfinite(second.weight)):
         return Scale.UNCHANGED
-    if _is_close(first.weight, second.weight):
-        if first.count != second.count:
-            return Scale.SUM
-        return Scale.UNCLEAR if Scale.UNCLEAR in deeper else Scale.UNCHANGED
-    if _is_close(first.weight, second.weight * ratio):
+    if Scale.UNCLEAR in deeper and (first.is_scaled or first.count == second.count):
+        return Scale.UNCLEAR
+    if is_close(first.weight, second.weight):
+        return Scale.UNCHANGED if first.count == second.count else Scale.SUM
+    if is_close(first.weight, second.weight * ratio):
         return Scale.MEAN
-    if _is_close(first.weight * first.count, second.weight * second.count):
+    if is_close(first.weight * first.count, second.weight * second.count):
         return Scale.COUNTED
     return Scale.UNCLEAR
 
 
-def _is_close(first: float, second: float) -> bool:
+def is_close(first: float, second: float) -> bool:
     return math.isclose(first, second, rel_tol=TOLERANCE)
 
 
@@ -164,35 +221,10 @@ def growth(first: Reading, second: Reading) -> tuple[float, float]:
     ours, theirs = first.terms[0], second.terms[0]
     while common := ours.inputs.keys() & theirs.inputs.keys():
         ours, theirs = ours.inputs[min(common)], theirs.inputs[min(common)]
-        if _is_close(ours.weight * ratio, theirs.weight):  # the script multiplies by the size
+        if is_close(ours.weight * ratio, theirs.weight):  # the script multiplies by the size
             return 1.0, 1.0
     return by_value, 1 + _logarithm(theirs.weight, ours.weight, ratio)
 
 
 def _logarithm(above: float, below: float, base: float) -> float:
     return math.log(above / below, base) if 0 < above * below < math.inf else math.nan
-
-
-def leave_out_empty_means(loss: Tensor) -> bool:
-    """Give a mean over no values the gradient 0. Return whether `loss` has such a mean."""
-    empty = []
-
-    def passes(edge: Edge, gradient: Tensor) -> bool:
-        if graph.is_opaque(edge.node):
-            return False
-        divides = edge.node.name().startswith("Div")
-        count = getattr(edge.node, "_saved_other" if divides else "_saved_total_weight", None)
-        is_count = count is not None and (divides or edge.node._saved_reduction == TORCH_MEAN)
-        if not edge.size or (is_count and not torch.as_tensor(count).all()):
-            empty.append(edge.node)
-        return _uniform_weights(gradient) is not None
-
-    for _ in graph.flow(Edge.of(loss), torch.ones_like(loss), passes):
-        pass
-    for node in empty:
-        node.register_hook(_finite_gradients)
-    return bool(empty)
-
-
-def _finite_gradients(gradients: tuple[Tensor | None, ...], _: object) -> tuple[Tensor | None, ...]:
-    return tuple(None if each is None else each.nan_to_num(0, 0, 0) for each in gradients)

@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import math
+from collections.abc import Hashable
 from functools import partial
-from statistics import median
 
 from torch import Tensor
 
-from decent.runtime.attached.losses import graph, scale
 from decent.runtime.attached.losses.coupling import couples_samples
+from decent.runtime.attached.losses.empty import EmptyParts
+from decent.runtime.attached.losses.history import TermHistory
 from decent.runtime.attached.losses.scale import Reading, Scale
+from decent.runtime.attached.losses.terms import Group, Terms
 
-COMPARISONS = 6
-"""parts that are compared with the first batch"""
 CALLS = 4
 """backward passes on one batch that are told apart, such as those of a GAN"""
-ASKS_AT = 1, 17, 33
-"""A loss that was seen on one size only asks for another size, after so many parts."""
-NEAR = 0.3
-"""An estimate of `scale.growth` is clear if it is so near to 0 or 1."""
+PATIENCE = 32
+"""A term that was seen on one size only asks for another size for so many batches."""
+POWERS = {Scale.SUM: 1, Scale.SHARED: -1}
+"""of the batch's size with which terms grow; 0 for all others"""
 KEY = "decent"
 """marks a term that has its factor, because two losses may share it"""
 COUNTED = (
@@ -44,99 +43,31 @@ SKIPPED = (
 EMPTY = "a part of a batch had no labels, which made its loss NaN. Such parts are left out"
 
 
-class LossForm:
-    """What is known of one loss of the script, which was first seen on so many `samples`."""
-
-    def __init__(self, loss: Tensor, samples: int) -> None:
-        self.parts = 0
-        self.empty_parts = 0
-        self.was_nan = False
-        self.latest_value = loss.item()
-        self.has_pairs = False
-        self.scales = [Scale.UNCLEAR]
-        """of its terms, or one for all"""
-        self._first = _read(loss, samples)
-        if self._first is not None and self._first.is_plain_mean:
-            self.scales = [Scale.MEAN]
-        self._comparisons: list[list[Scale]] = []
-        self._growths: list[tuple[float, float]] = []
-
-    @property
-    def has_one_size(self) -> bool:
-        return self._first is not None and not self._comparisons
-
-    @property
-    def is_settled(self) -> bool:
-        return self._first is None or len(self._comparisons) >= COMPARISONS
-
-    def measure(self, loss: Tensor, samples: int) -> None:
-        """Compare `loss` with the first one, if the sizes of their batches differ enough."""
-        first = self._first
-        if first is None or math.isclose(samples, first.samples, rel_tol=3 * scale.TOLERANCE):
-            return
-        second = _read(loss, samples)
-        if second is None or not 0 < abs(first.value) < math.inf:
-            self._first = second
-            return
-        if not 0 < abs(second.value) < math.inf:
-            return
-        self.has_pairs |= first.has_pairs and second.has_pairs and samples > 1
-        self._comparisons.append(scale.compare(first, second))
-        self._growths.append(scale.growth(first, second))
-        if len({*map(len, self._comparisons)}) > 1:
-            self.scales = [scale.combine([each for row in self._comparisons for each in row])]
-        else:
-            self.scales = [scale.combine(each) for each in zip(*self._comparisons, strict=True)]
-
-    @property
-    def seems_sum(self) -> bool:
-        """True if the other terms, or else the values, suggest that an unclear term is a sum.
-
-        In doubt it is a mean, because no step is too long then.
-        """
-        if clear := {*self.scales} - {Scale.UNCLEAR}:
-            return clear == {Scale.SUM}
-        if self._first is None or len(self._growths) < 2:
-            return False
-        by_values, by_weights = zip(*self._growths, strict=True)
-        if self._first.is_opaque:
-            return all(abs(each - 1) < NEAR for each in by_values[:3])
-        return all(median(each) > 1 - NEAR for each in (by_values[:3], by_weights))
-
-    def are_sums(self, terms: int) -> list[bool]:
-        """Return for each of so many `terms` whether it is a sum."""
-        sums = [self.seems_sum if s is Scale.UNCLEAR else s is Scale.SUM for s in self.scales]
-        return sums if len(sums) == terms else sums[:1] * terms
-
-    def describe_difference(self) -> str:
-        """Say how parts may differ from the whole batch; empty if they do not."""
-        if Scale.UNCLEAR in self.scales:
-            is_opaque = self._first is None or self._first.is_opaque or self.has_one_size
-            kind, other = ("sum", "mean") if self.seems_sum else ("mean", "sum")
-            return ASSUMED.format(why=OPAQUE if is_opaque else VARIES, kind=kind, other=other)
-        return COUNTED if Scale.COUNTED in self.scales else ""
-
-    def factor_for_empty_parts(self, share: float) -> float:
-        """Return the factor that makes up for the parts without labels in batches with some."""
-        empty = self.empty_parts / (self.parts + 1)
-        if self.was_nan:  # so no whole batch is empty, or the script would fail alone
-            return 1 / max(share, 1 - empty)
-        if self.scales == [Scale.COUNTED]:
-            return (1 - math.pow(empty, 1 / share)) / (1 - empty)
-        return 1.0
-
-
 class LossTracker:
     """The losses on the batches of one loader. `stated` is the value of `work.loss`."""
 
     def __init__(self, stated: str = "auto") -> None:
         self.couples_samples = False
-        self.needs_other_size = False
-        """whether the latest loss asks for a batch of another size, to be compared with"""
+        self.is_unclear = False
+        """whether parts may change the balance between the terms of a loss"""
         self.differences: list[str] = []
         """between the parts and the whole batch, for the user"""
         self._stated = stated
-        self._forms: dict[tuple[int, frozenset[object]], LossForm] = {}
+        self._batches = 0
+        self._histories: dict[Hashable, TermHistory] = {}
+        self._empty_parts: dict[int, EmptyParts] = {}
+
+    @property
+    def needs_other_size(self) -> bool:
+        """True while a new term asks for a batch of another size, to be compared with."""
+        return any(
+            self._batches < (each.awaited_until or 0) and each.has_one_size
+            for each in self._histories.values()
+        )
+
+    @property
+    def has_seen_loss(self) -> bool:
+        return not all(each.ignores_batch for each in self._histories.values())
 
     def before_backward(self, loss: Tensor, call: int, size: int, whole: int) -> float:
         """Prepare the graph of a `loss` on `size` samples of a `whole` batch.
@@ -144,82 +75,115 @@ class LossTracker:
         `call` counts the batch's earlier backward passes. Returns the factor by which the loss on
         the whole batch would be larger.
         """
-        terms = graph.terms(loss)
-        if not terms or whole < 2:
+        self._batches += not call
+        call = min(call, CALLS - 1)
+        terms = Terms(loss)
+        if not terms.groups or whole < 2:
             return 1.0
-        form = self._form_of(loss, terms, call, size)
-        if not form.is_settled:
-            form.measure(loss, size)
+        histories = [self._measure(loss, terms, call, key, size, whole) for key in terms.groups]
+        if call not in self._empty_parts:
+            self._empty_parts[call] = EmptyParts(loss.item())
         if size == whole:
-            self.needs_other_size = False
             return 1.0
-        form.parts += 1
-        if self._stated == "auto":
-            is_unknown = form.has_one_size and Scale.UNCLEAR in form.scales
-            self.needs_other_size = is_unknown and form.parts in ASKS_AT
-            self.couples_samples |= form.has_pairs
-            if form.parts >= (ASKS_AT[-1] if is_unknown else COMPARISONS):
-                self._name(form.describe_difference())
-            sums = form.are_sums(len(terms))
-        else:
-            sums = [self._stated == "sum"] * len(terms)
-        self._leave_out_if_empty(loss, form)
-        for_means = form.factor_for_empty_parts(size / whole) if len(terms) == 1 else 1.0
-        for term, is_sum in zip(terms, sums, strict=True):
-            factor = whole / size if is_sum else for_means
-            if factor != 1 and (KEY, term.number) not in term.node.metadata:
-                term.node.metadata[KEY, term.number] = factor
-                term.node.register_prehook(partial(_multiply, term.number, factor))
-        return whole / size if all(sums) else 1.0
-
-    @property
-    def has_seen_loss(self) -> bool:
-        return bool(self._forms)
+        empty = self._empty_parts[call]
+        empty.add(loss)
+        if empty.was_nan:
+            self._name(EMPTY)
+        groups = [*zip(terms.groups.values(), histories, strict=True)]
+        sample_terms = sum(len(group.edges) for group, each in groups if not each.ignores_batch)
+        are_sums = sample_terms > 0
+        for group, history in groups:
+            self._review_part(history, terms, size)
+            power = self._power(history, terms)
+            factor = (whole / size) ** power
+            if not (power or history.ignores_batch):
+                are_sums = False
+                if sample_terms == 1:
+                    factor = empty.factor(size / whole, history.scale is Scale.COUNTED)
+            if factor != 1:
+                _multiply_gradients(group, factor)
+        return whole / size if are_sums else 1.0
 
     def on_skipped_parts(self, count: int) -> None:
         """Note parts on which the script has not trained, as it may if they have no labels."""
-        for form in self._forms.values():
-            form.parts += count
-            form.empty_parts += count
+        for each in self._empty_parts.values():
+            each.add_skipped(count)
         self._name(SKIPPED)
 
-    def _form_of(self, loss: Tensor, terms: list[graph.Edge], call: int, size: int) -> LossForm:
-        """Return what is known of `loss`. A loss with other operations is measured anew."""
-        nodes = [each.node for each in terms]
-        operations = frozenset((n.name(), getattr(n, "_saved_reduction", 0)) for n in nodes)
-        key = min(call, CALLS - 1), operations
-        if key not in self._forms:
-            is_new = all(operations != known for _, known in self._forms)
-            if is_new and self._stated == "auto" and size > 1:
-                try:
-                    self.couples_samples |= couples_samples(loss, size)
-                except Exception:  # a measurement must not end the script
-                    self._name(ASSUMED.format(why=OPAQUE, kind="mean", other="sum"))
-            self._forms[key] = LossForm(loss, size)
-        return self._forms[key]
+    def _measure(
+        self, loss: Tensor, terms: Terms, call: int, key: Hashable, size: int, whole: int
+    ) -> TermHistory:
+        """Return what is known of one group of `terms`, after it was measured if that is due."""
+        group = terms.groups[key]
+        history = (self._histories.get((call, key)) or TermHistory()).follow(group, size)
+        self._histories[call, key] = history
+        # A later term is read on a part, on a whole batch, and on parts again. Otherwise a weight
+        # that doubles once could not be told from a division by the batch's size.
+        is_due = size < whole or self._batches <= 1 or history.awaited_until is not None
+        if is_due and history.needs_reading(size):
+            try:
+                history.add(Reading(loss, terms, group, size))
+            except Exception:  # such as a lack of memory, or a sparse gradient
+                history.add(None)
+        if size > history.probed_size and self._stated == "auto" and not history.ignores_batch:
+            history.probed_size = size
+            try:
+                self.couples_samples |= couples_samples(group.edges, size)
+            except Exception:  # a measurement must not end the script
+                self._name(ASSUMED.format(why=OPAQUE, kind="mean", other="sum"))
+        self._judge(history, terms)
+        return history
 
-    def _leave_out_if_empty(self, loss: Tensor, form: LossForm) -> None:
-        value = loss.item()
-        if math.isnan(value) and scale.leave_out_empty_means(loss):
-            form.empty_parts += 1
-            form.was_nan = True
-            loss.data.fill_(form.latest_value)  # or the script's sums of losses would be NaN
-            self._name(EMPTY)
-        elif not value:  # the script may avoid the NaN itself
-            form.empty_parts += 1
-        else:
-            form.latest_value = value
+    def _judge(self, history: TermHistory, terms: Terms) -> None:
+        """Ask for whole batches if the comparisons of a term show that parts are not safe.
+
+        A wrong guess for the only term of a loss changes the length of its steps. Among several
+        terms, it would change what the model learns.
+        """
+        if self._stated == "auto" and not history.has_one_size:
+            self.couples_samples |= history.has_pairs
+            self.is_unclear |= history.scale is Scale.MIXED
+            self.is_unclear |= history.scale is Scale.UNCLEAR and not terms.are_alike
+
+    def _review_part(self, history: TermHistory, terms: Terms, size: int) -> None:
+        """Let a new term ask for another size, and name how its part may differ from the whole."""
+        if history.awaited_until is None:
+            is_plain = self._batches <= 1 and history.scale is Scale.MEAN  # in the first batch
+            history.awaited_until = 0 if is_plain else self._batches + PATIENCE
+        is_overdue = self._batches >= history.awaited_until
+        is_final = is_overdue if history.has_one_size else history.is_established
+        if self._stated != "auto" or self.is_unclear or not is_final:
+            return
+        if history.scale is Scale.COUNTED:
+            self._name(COUNTED)
+        elif history.scale is Scale.UNCLEAR:
+            # On a single sample, a script may use operations that no other size has.
+            if size > 1 and not terms.are_alike:
+                self.is_unclear = True
+            else:
+                why = OPAQUE if history.is_opaque or history.has_one_size else VARIES
+                kind, other = ("sum", "mean") if self._power(history, terms) else ("mean", "sum")
+                self._name(ASSUMED.format(why=why, kind=kind, other=other))
+
+    def _power(self, history: TermHistory, terms: Terms) -> int:
+        """Return the power of the batch's size with which a term is taken to grow."""
+        if not history.ignores_batch:
+            if self._stated != "auto":
+                return int(self._stated == "sum")
+            if history.scale is Scale.UNCLEAR:
+                return int(terms.are_alike and history.seems_sum)
+        return POWERS.get(history.scale, 0)
 
     def _name(self, difference: str) -> None:
-        if difference and difference not in self.differences:
+        if difference not in self.differences:
             self.differences.append(difference)
 
 
-def _read(loss: Tensor, samples: int) -> Reading | None:
-    try:
-        return Reading(loss, samples)
-    except Exception:  # such as a lack of memory, or a sparse gradient
-        return None
+def _multiply_gradients(group: Group, factor: float) -> None:
+    for term in group.edges:
+        if (KEY, term.number) not in term.node.metadata:
+            term.node.metadata[KEY, term.number] = factor
+            term.node.register_prehook(partial(_multiply, term.number, factor))
 
 
 def _multiply(
