@@ -48,6 +48,7 @@ METHODS = {
         name: f"method={name} method.period=2"
         for name in ("gossip_pga", "local_sgd", "diloco", "noloco")
     },
+    "choco": "method=choco method.share=0.5",  # so that a message has more than one block
     "tracking": "method=tracking method.step=0.01",
     "own-mixing": f"method={OWN}:Mixing",
     "own-solitary": f"method={OWN}:Solitary",
