@@ -105,7 +105,11 @@ class Sampler:
         if at_s < self._next_s:
             return
         self._next_s = at_s + SAMPLE_S
-        self._latest = self._sample_resources(at_s, statuses)
+        sample = self._sample_resources(at_s, statuses)
+        processes = [each for each in sample.values() if isinstance(each, dict)]
+        if len(processes) < 2 * len(statuses) or not all(each["pss_mb"] for each in processes):
+            return  # a process has ended since its status was sent
+        self._latest = sample
         if self._early is None and at_s >= self._early_s:
             self._early = self._latest
             self._note(f"after {at_s:.0f} s: {self._latest['exchanges']:,.0f} exchanges")
