@@ -6,9 +6,11 @@ its weight rises, so may the second, because a rise can look like a division by 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import NamedTuple
 
+import pytest
 import torch
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
@@ -121,13 +123,10 @@ FURTHER = st.builds(
 )
 
 
-@settings(max_examples=500)
-@given(
-    FIRST,
-    st.lists(FURTHER, min_size=1, max_size=3),
-    st.sampled_from([*SUMS]),
-    st.sampled_from(PARTS),
-)
+@pytest.mark.parametrize("adds", SUMS)
+@pytest.mark.parametrize("parts", PARTS)
+@settings(max_examples=math.ceil(500 / (len(SUMS) * len(PARTS))))
+@given(first=FIRST, further=st.lists(FURTHER, min_size=1, max_size=3))
 def test_parts_have_the_whole_gradient_or_the_batch_is_whole(
     first: Term, further: list[Term], adds: str, parts: tuple[int, ...]
 ) -> None:
