@@ -39,6 +39,10 @@ from decent.system import shell
 CommandFor = Callable[[Path], Sequence[str]]
 TITLE_WAIT_S = 10.0
 """how long the first line of a log waits for a script to say which method it uses"""
+CHANGED_AFTER_MERGE = (
+    "  It has the weights of the last step. The script has changed them since,\n"
+    "  by about {percent:g} %, so only the script's own files have its result."
+)
 
 
 def command_to_resume(folder: Path) -> Sequence[str]:
@@ -234,6 +238,7 @@ def show_live_run(plan: Plan, options: RunOptions, folder: Path) -> Iterator[Cal
         def show(statuses: list[Status], note: str = "") -> None:
             view.note = note
             is_shown = title.update(statuses, may_wait=not note)
+            output.replace_lost_worker(statuses)
             output()
             view.open_lines = output.open_lines
             if is_shown:
@@ -265,6 +270,8 @@ def print_summary(
     if summary["merge"] != "apart":
         merged = RunFolder(folder).merged
         click.echo(f"merged model: {merged if merged.exists() else 'none'}", err=as_json)
+    if change := summary.get("changed_after_merge"):
+        click.echo(CHANGED_AFTER_MERGE.format(percent=float(f"{100 * change:.2g}")), err=as_json)
     if summary["how_to_merge"]:
         click.echo(summary["how_to_merge"], err=as_json)
     click.echo(f"run folder: {folder}", err=as_json)

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
 import sys
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from glob import iglob
 from itertools import islice
 from pathlib import Path
 from typing import Any
+
+from decent.files.run_folder import RunFolder, WorkerFolder
 
 SYSTEM = ("/dev", "/proc", "/sys", sys.prefix, sys.base_prefix)
 SHARED = re.compile(r"cache[^/\\]*([/\\]|\.arrow$)|torchinductor|\.(lock|pyc)$", re.IGNORECASE)
@@ -71,7 +74,7 @@ class Overlay:
         self._at_start = _list_top_folders(self._work)
 
     def _hidden(self, real: str) -> str:
-        return os.path.join(self.root, real.replace(":", "", os.name == "nt").lstrip(os.sep))
+        return path_below(self.root, real)
 
     def place(self, path: Any) -> Any:
         """Return where the worker's copy of `path` belongs."""
@@ -206,6 +209,19 @@ class Overlay:
         return word
 
 
+def path_below(root: str | Path, real: str | Path) -> str:
+    """Return the place of the absolute path `real` in the folder `root`."""
+    return os.path.join(root, str(real).replace(":", "", os.name == "nt").lstrip(os.sep))
+
+
+def files_below(root: Path) -> Iterator[tuple[Path, Path]]:
+    """Yield each file in `root`, and the absolute path that it stands for."""
+    for file in [*root.absolute().rglob("*")]:
+        parts = file.relative_to(root.absolute()).parts
+        if file.is_file():
+            yield file, Path(f"{parts[0]}:\\", *parts[1:]) if os.name == "nt" else Path("/", *parts)
+
+
 def clear(root: Path) -> None:
     """Delete the folder. Its content may come from anyone, and must not be left for `reveal`."""
     if root.is_symlink():
@@ -220,11 +236,30 @@ def reveal(root: Path, is_wanted: Callable[[Path], bool] = lambda real: True) ->
     An empty file replaces none: the script may write to it only in its main process.
     """
     count = 0
-    for file in [*root.rglob("*")]:
-        parts = file.relative_to(root).parts
-        real = Path(f"{parts[0]}:\\", *parts[1:]) if os.name == "nt" else Path("/", *parts)
-        if file.is_file() and is_wanted(real) and (file.stat().st_size or not real.exists()):
+    for file, real in files_below(root):
+        if is_wanted(real) and (file.stat().st_size or not real.exists()):
             real.parent.mkdir(parents=True, exist_ok=True)
             shutil.move(file, real)
             count += 1
     return count
+
+
+def written_files(run: Path, workers: Sequence[WorkerFolder] = ()) -> dict[Path, int]:
+    """Return the sizes of the files of the script, at these `workers` or all, without caches."""
+    overlay = Overlay(run, run, wait=lambda: None)
+    sizes: dict[Path, int] = {}
+    for path in _noted_paths(workers or RunFolder(run).existing_workers()):
+        is_cache = overlay.place(path) is path
+        if not is_cache:
+            with suppress(OSError):
+                files = path.parent.rglob("*") if path.name == "**" else [path]
+                sizes |= {each: each.stat().st_size for each in files if each.is_file()}
+    return sizes
+
+
+def _noted_paths(workers: Iterable[WorkerFolder]) -> Iterator[Path]:
+    for worker in workers:
+        with suppress(OSError):
+            for line in {*worker.written.read_bytes().splitlines()}:
+                with suppress(ValueError, TypeError):  # a line that a full disk has cut
+                    yield Path(json.loads(line))

@@ -148,6 +148,8 @@ class Status(TypedDict, total=False):
     """a key of `decent.observe.sooner.LIMITS` → the share of the training's time that it costs"""
     limits: PartLimits
     """with which it has to start again"""
+    changed_after_merge: float
+    """as in `Summary`"""
     result: WorkerResult
     what: str
     """why the training of an expert has failed"""
@@ -221,6 +223,10 @@ class WorkerResult(TypedDict, total=False):
     samples_trained: int
     whole_because: str
     """why the workers have not divided the steps of a script without a Gossip"""
+    stopped_by_script: bool
+    """such a script has ended its training by itself, perhaps before the `planned` steps"""
+    changed_after_merge: float
+    """as in `Summary`; the supervisor adds it, so result.json lacks it"""
     first_batch: str
     held_out: HeldOut
     arithmetic: dict[str, str]
@@ -377,6 +383,8 @@ class Summary(TypedDict):
     """of the first worker of this machine, if the steps were divided"""
     limited_by: NotRequired[list[str]]
     """what has limited the gain: keys of `decent.observe.sooner.LIMITS`"""
+    changed_after_merge: NotRequired[float]
+    """the relative distance from the merged model of the weights with which the script has ended"""
     virtual_s: NotRequired[float | None]
     ideal: NotRequired[IdealSummary | None]
     wall_s: float | None

@@ -123,6 +123,10 @@ class WorkerFolder:
         """the files that its script has read; only on a machine that invites"""
         self.written = path / "written.jsonl"
         """the files that its script has written"""
+        self.first_step = path / "first_step"
+        """was last changed at the first step of its script, if that has no `Gossip`"""
+        self.log_copies = path / "log_copies"
+        """see `script_logs`"""
 
     @property
     def of_training(self) -> list[Path]:

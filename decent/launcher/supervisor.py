@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 
 from decent.config import Config
-from decent.files import digests, hidden
+from decent.files import digests, hidden, script_logs
 from decent.files.records import Fault, Outcome, Status, WorkerResult
 from decent.files.run_folder import MERGED, RunFolder
 from decent.files.writing import folder_lock, remove_incomplete_files, write_stored
@@ -123,6 +123,8 @@ def launch(
         except BaseException:
             supervisor.kill()
             raise
+        finally:
+            supervisor.restore_logs()
         remove_incomplete_files(out)
         supervisor.keep_one_set_of_files()
     return supervisor.outcome() | {
@@ -175,6 +177,7 @@ class Supervisor:
 
     def start(self) -> None:
         """Start the fork server and all workers of this machine."""
+        hidden.clear(self.processes[0].folder.log_copies)  # they may come from anyone
         prepare()
         for process in self.processes:
             worker = process.worker
@@ -202,6 +205,8 @@ class Supervisor:
             "limits": process.limits,
         }
         hidden.clear(process.folder.hidden)
+        if span is not None and process is self.processes[0]:
+            script_logs.back_up(self.out, process.folder)
         process.child = Child(entry.main, assignment, self._environment)
         process.reported_s = time.perf_counter()
         process.status |= {"state": "starting", "pid": process.child.pid}
@@ -466,6 +471,13 @@ class Supervisor:
         self._start_worker(process, span, rejoins=not apart)
         return True
 
+    def restore_logs(self) -> None:
+        """Put back the logs of a resumed script that has failed before its first step."""
+        first = self.processes[0]
+        if first.state != "done":
+            script_logs.restore(first.folder)
+        hidden.clear(first.folder.log_copies)
+
     def keep_one_set_of_files(self) -> None:
         """Delete the script's files of further workers, unless the first one did not finish."""
         if self._files.baseline.exists():  # its files stay hidden
@@ -503,7 +515,10 @@ class Supervisor:
         latest = max(each.phase for each in self.processes)
         if process.phase < latest and not self._run.apart:
             return unreported
-        return process.status.get("result", unreported)
+        result = process.status.get("result", unreported)
+        if change := process.status.get("changed_after_merge"):
+            result["changed_after_merge"] = change
+        return result
 
 
 def combine_results(results: list[WorkerResult], out: Path) -> Outcome:

@@ -1,10 +1,11 @@
-"""Which tensors share memory, and which part of a distributed tensor this process holds."""
+"""Inspect the memory of tensors: whether it is shared, held by this process, or has changed."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any
+from weakref import ref
 
 import numpy as np
 import torch
@@ -12,6 +13,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from decent.files import digests
+
+INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+"""by their size in bytes"""
 
 
 def local_shard(tensor: Tensor) -> Tensor:
@@ -42,25 +46,44 @@ def digest_tensors(*tensors: Tensor) -> bytes:
 
 
 class SampledValues:
-    """Samples a few values of each tensor, to detect cheaply whether it changes later."""
+    """Keeps a few values of each tensor, and does not keep the tensors from being freed."""
 
-    COUNT = 16
+    COUNT = 64
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
-        self._tensors = tensors
-        self._values = [*map(self._sample_values, tensors)]
+        self._samples = [(ref(each), self._sample(each)) for each in tensors]
 
-    def _sample_values(self, tensor: Tensor) -> Tensor:
+    def _sample(self, tensor: Tensor) -> Tensor:
         flat = local_shard(tensor).detach().reshape(-1)
-        return flat[:: max(1, len(flat) // self.COUNT)].to("cpu", copy=True)
+        return flat[:: len(flat) // self.COUNT | 1].to("cpu", copy=True)
 
     def have_changed(self) -> bool:
         """Return whether a sampled value has changed. A new dtype or device does not count."""
-        for tensor, before in zip(self._tensors, self._values, strict=True):
-            now = before if tensor.is_meta else self._sample_values(tensor)
-            if not torch.equal(now, before.to(now.dtype)):
-                return True
-        return False
+        return bool(self.distance())
+
+    def distance(self) -> float | None:
+        """Estimate the change's norm, relative to that of the tensors; None if all are freed."""
+        change = 0.0
+        norm = 0.0
+        is_known = False
+        for reference, before in self._samples:
+            tensor = reference()
+            if tensor is None or tensor.is_meta or not len(before):
+                continue
+            is_known = True
+            now = self._sample(tensor)
+            if now.shape != before.shape:
+                return 1.0
+            difference = (now.double() - before.to(now.dtype).double()).nan_to_num(1.0, 1.0, 1.0)
+            change += tensor.numel() * difference.square().mean().item()
+            norm += tensor.numel() * before.double().square().mean().item()
+        return (change / (norm or change or 1.0)) ** 0.5 if is_known else None
+
+
+def checksums(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Return the sum of the bits of each tensor, on its device. That does not wait for a GPU."""
+    plain = (local_shard(each).detach().as_subclass(Tensor) for each in tensors)
+    return [each.view(INTEGERS[each.element_size()]).sum(dtype=torch.int32) for each in plain]
 
 
 def memory_view(tensor: Tensor) -> tuple[object, ...]:

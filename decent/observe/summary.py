@@ -141,6 +141,8 @@ def summarise(
         summary["sooner"] = times
     if summary["merged_among"] and (limits := sooner.find_limits(own)):
         summary["limited_by"] = limits
+    if change := next(filter(None, (each.get("changed_after_merge") for each in own)), None):
+        summary["changed_after_merge"] = change
     if "virtual_s" in outcome:
         summary["virtual_s"] = outcome["virtual_s"]
     if "machines" in outcome:
@@ -411,7 +413,8 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
     for each in _reported_results(outcome):
         steps = each.get("steps") or 0
         planned = each.get("planned") or 0
-        if each.get("ended") == "merged" and 0 < steps < planned:
+        is_intended = each.get("stopped_by_script")
+        if each.get("ended") == "merged" and 0 < steps < planned and not is_intended:
             found.append(_describe_early_merge(each, steps, planned))
         found += filter(
             None, [contribution.describe_slow_workers(each.get("stats") or {}, each["id"])]

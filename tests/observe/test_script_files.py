@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 import decent
+from decent.files.hidden import written_files
 from decent.files.run_folder import RunFolder
-from decent.observe.terminal.script_files import describe_script_files, written_files
+from decent.observe.terminal.script_files import describe_script_files
 
 SCRIPT = """
 import logging, os, pathlib, shutil, tempfile, numpy, torch

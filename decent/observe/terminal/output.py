@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import codecs
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Self
@@ -14,6 +14,7 @@ from rich.filesize import decimal
 from rich.segment import Segments
 from rich.text import Text
 
+from decent.files.records import Status
 from decent.files.run_folder import RunFolder
 from decent.files.worker_log import INTERRUPTION, TERMINAL_VARIABLE
 from decent.observe.console import DisplayGuard, wrap_message
@@ -21,6 +22,7 @@ from decent.observe.terminal.screen import TALLEST, Screen
 
 MOST = 1 << 18
 """the most bytes of a log that are shown at once"""
+LOST = "dead", "left", "failed"
 
 
 class WorkerOutput:
@@ -34,9 +36,37 @@ class WorkerOutput:
         self, console: Console, run: Path, workers: Iterable[int], numbered: bool = True
     ) -> None:
         self._console = console
-        self._logs = {me: _LogReader(RunFolder(run).worker(me).log) for me in workers}
+        self._files = RunFolder(run)
+        self._logs = {me: _LogReader(self._files.worker(me).log) for me in workers}
         self._is_numbered = numbered and len(self._logs) > 1
         self._guard = DisplayGuard(console, "the output of the workers")
+        self._successors: dict[int, tuple[_LogReader, int]] = {}  # with their steps at the loss
+
+    def replace_lost_worker(self, statuses: Sequence[Status]) -> None:
+        """If the only worker that is shown is lost, show the output of another from that moment on.
+
+        That one has to go on first, so that an error of all workers is shown only once.
+        """
+        if len(self._logs) != 1:
+            return
+        [shown] = self._logs
+        by_worker = {each["worker"]: each for each in statuses if "worker" in each}
+        lost = {me for me, each in by_worker.items() if each.get("state") in LOST}
+        if shown not in lost:
+            self._successors = {}
+            return
+        for me in sorted(by_worker.keys() - lost):
+            step = by_worker[me].get("step", 0)
+            if me not in self._successors:
+                self._successors[me] = _LogReader(self._files.worker(me).log), step
+            log, step_at_loss = self._successors[me]
+            has_gone_on = step > step_at_loss or by_worker[me].get("state") == "done"
+            if has_gone_on and self._files.worker(me).log.exists():
+                self(last=True)
+                self._console.print(f"decent: the output of worker {me} follows", highlight=False)
+                self._logs = {me: log}
+                self._successors = {}
+                return
 
     def __call__(self, last: bool = False) -> None:
         """Print new output of the workers. With `last`, also print lines that have no end yet."""

@@ -2,42 +2,18 @@
 
 from __future__ import annotations
 
-import json
 import os
 from collections import defaultdict
-from collections.abc import Collection, Iterator
-from contextlib import suppress
+from collections.abc import Collection
 from pathlib import Path
 
 from rich.filesize import decimal
 
-from decent.files.hidden import Overlay
-from decent.files.run_folder import RunFolder
+from decent.files.hidden import written_files
 from decent.files.text_files import make_printable
 from decent.observe.formatting import format_count
 
 SHOWN = 6
-
-
-def written_files(run: Path) -> dict[Path, int]:
-    """Return the sizes of the script's files that still exist, apart from caches."""
-    overlay = Overlay(run, run, wait=lambda: None)
-    sizes: dict[Path, int] = {}
-    for path in _noted_paths(run):
-        is_cache = overlay.place(path) is path
-        if not is_cache:
-            with suppress(OSError):
-                files = path.parent.rglob("*") if path.name == "**" else [path]
-                sizes |= {each: each.stat().st_size for each in files if each.is_file()}
-    return sizes
-
-
-def _noted_paths(run: Path) -> Iterator[Path]:
-    for worker in RunFolder(run).existing_workers():
-        with suppress(OSError):
-            for line in {*worker.written.read_bytes().splitlines()}:
-                with suppress(ValueError, TypeError):  # a line that a full disk has cut
-                    yield Path(json.loads(line))
 
 
 def describe_script_files(run: Path) -> str:

@@ -175,6 +175,11 @@ def _observe_models(script: ScriptObserver) -> None:
             script.before_eval_or_save(obj, saves=True)
         return original(obj, *arguments, **options)
 
+    def load(original: Any, *arguments: Any, **options: Any) -> Any:
+        result = save(original, *arguments, **options)
+        script.compare_with_merged()  # the model may be freed before the script ends
+        return result
+
     def collect(original: Any, *arguments: Any, **options: Any) -> Any:
         found = original(*arguments, **options)
         script.free_deleted_model()
@@ -184,7 +189,7 @@ def _observe_models(script: ScriptObserver) -> None:
     wrap_attribute(gc, "collect", collect)
     wrap_attribute(nn.Module, "train", train)
     wrap_attribute(nn.Module, "state_dict", save)
-    wrap_attribute(nn.Module, "load_state_dict", save)
+    wrap_attribute(nn.Module, "load_state_dict", load)
     wrap_attribute(torch, "save", save)
 
 

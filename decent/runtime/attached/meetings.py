@@ -4,6 +4,10 @@ A worker's own model is nearly the common one. At a *meeting*, each worker sends
 lack, waits for theirs, and takes the common model. It gets its unsent changes back before its next
 step. So nobody has to know which step is the last one: its meeting is the merge.
 
+A script may constrain its weights after each step, as a clamp does. The common model would not
+meet that constraint. So if the script is likely to save after a step, the workers meet first, and
+it then constrains the same model everywhere.
+
 Only the default method keeps a common model. With the others, a meeting computes the mean of all.
 """
 
@@ -13,9 +17,11 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from decent.model.memory import SampledValues, checksums
 from decent.runtime.attached.model import ParameterSample, ScriptModel
 from decent.runtime.shared.waiting import Reminder, name_workers
 from decent.runtime.training_process.session import PeerSession
@@ -33,6 +39,8 @@ RARE_STEPS = 10
 ANSWER_S = 1.0
 """A peer that has reached the step may take so much longer than its flush."""
 POLL_S = 0.002
+CHECK_EVERY = 8
+"""steps between two checks whether the script constrains its weights"""
 
 
 class ModelSyncPoints:
@@ -59,37 +67,44 @@ class ModelSyncPoints:
         self._saved_at = -RARE_STEPS
         self._is_flushed = False  # after this step
         self._has_waited = False
-        self._has_common_model = False
         self._anchors: list[tuple[dict[str, Any], Tensor]] = []
         self._values = ParameterSample(self._learnable)
+        self._checksums: list[Tensor] = []  # after the latest step, if it is checked
+        self.is_constrained = False
+        """whether the script has changed its weights after the latest step that was checked"""
+        self.common_values: SampledValues | None = None
+        """of the common model while the script has it, which is until the next step"""
 
     @property
     def has_common_model(self) -> bool:
         """True while the model holds the workers' common parameters, until the next step."""
-        return self._has_common_model
+        return self.common_values is not None
 
     @property
     def has_missed_mean(self) -> bool:
         """True if the script has only this worker's model, which may be far from the others."""
-        return not (self.has_common_model or self._is_model_unchanged())
+        return not (self.has_common_model or self.is_model_unchanged())
 
     @property
     def exchanging_s(self) -> float:
         """The time of all meetings, without the waits for peers that had not reached them."""
         return self._spent_s + self._spent_overtime_s
 
-    def _is_model_unchanged(self) -> bool:
+    def is_model_unchanged(self) -> bool:
         """Return whether the script has left the parameters as the latest step has. It may have put
         others in their place, such as a running average."""
         return not self._values.has_changed()
 
     def before_step(self) -> None:
         """Restore the local changes that were set aside when the common model was loaded."""
+        if self._checksums:
+            now = checksums(self._learnable)
+            self.is_constrained = not all(map(torch.equal, now, self._checksums))
         # A further optimizer's step is not counted, so the script may need the same mean after it.
         self._session.restore_own_changes(keeps_mean=len(self._optimizers) > 1)
         for state, anchor in self._anchors:
             state["z"] = anchor
-        self._has_common_model = False
+        self.common_values = None
         self._anchors = []
 
     def after_step(self, step: int) -> None:
@@ -98,6 +113,7 @@ class ModelSyncPoints:
         self._is_flushed = False
         self._has_waited = False
         self._values = ParameterSample(self._learnable)
+        self._checksums = checksums(self._learnable) if step % CHECK_EVERY == 2 else []
 
     @property
     def _flush_timeout_s(self) -> float:
@@ -111,8 +127,9 @@ class ModelSyncPoints:
 
     def flush(self) -> None:
         """Start sending this worker's unsent changes to the peers, without waiting."""
-        if not self._is_flushed and self._is_model_unchanged():
+        if not self._is_flushed and self.is_model_unchanged():
             self._is_flushed = True
+            self._checksums = []
             self._session.flush(self._flush_timeout_s, self._overtime_s)
             self._values = ParameterSample(self._learnable)
 
@@ -127,7 +144,7 @@ class ModelSyncPoints:
             self._saved_at = self._step
         credit_s = CREDIT_S + CREDIT_SHARE * (start_s - self._began_s)
         has_credit = self._spent_s < (credit_s if is_likely else PASS_SHARE * credit_s)
-        if self.has_common_model or not (has_credit or is_rare) or not self._is_model_unchanged():
+        if self.has_common_model or not (has_credit or is_rare) or not self.is_model_unchanged():
             return
         self.flush()
         excused_s = self._wait_for_peer_updates(self._overtime_s if saves or is_likely else 0.0)
@@ -137,7 +154,7 @@ class ModelSyncPoints:
             self._spent_s += time.perf_counter() - start_s - excused_s
             return
         self._session.take_common_model()
-        self._has_common_model = True
+        self.common_values = SampledValues(self._learnable)
         self._anchors = pin_schedule_free_weights(self._optimizers)
         self._spent_s += time.perf_counter() - start_s - excused_s
 

@@ -24,14 +24,17 @@ from torch.utils.data import DataLoader
 
 from decent.errors import DecentError
 from decent.files.records import PartLimits
+from decent.files.run_folder import RunFolder
+from decent.files.script_logs import ResumedLogs
 from decent.files.worker_log import say
+from decent.model.memory import SampledValues
 from decent.runtime.attached import limits
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode
 from decent.runtime.attached.files import OwnFiles
 from decent.runtime.attached.loaders import LoaderTracker, Start
 from decent.runtime.attached.losses import graph
 from decent.runtime.attached.losses.terms import Terms
-from decent.runtime.attached.main_process import LocalBarriers, first_local_worker
+from decent.runtime.attached.main_process import LocalBarriers, first_local_worker, is_main
 from decent.runtime.attached.model import ScriptModel, optimized_parameters
 from decent.runtime.attached.own_steps import OwnSteps
 from decent.runtime.attached.random_numbers import RandomNumbers
@@ -65,6 +68,10 @@ class ScriptObserver:
         self.files = OwnFiles(self.turns.wait_until_prepared, self._is_main_behind)
         self.loss: Tensor | None = None
         """of the present step"""
+        self._logs = None
+        if world.folder is not None and is_main():
+            self._logs = ResumedLogs(RunFolder(world.folder).worker(world.me))
+        self._merged_values: SampledValues | None = None  # of the latest training
         self._pid = os.getpid()
         self._learnable = WeakKeyDictionary[Optimizer, set[int]]()  # when they were created
         self._further = WeakKeyDictionary[Optimizer, int]()  # steps of those outside the training
@@ -143,6 +150,8 @@ class ScriptObserver:
         if not all(isinstance(each, nn.Parameter) for each in optimized_parameters([optimizer])):
             return False  # it optimises inputs, such as for a test
         self._further[optimizer] = self._further.get(optimizer, 0) + 1
+        if self._further[optimizer] == 1:  # so that all workers go on from the same model
+            training.load_averaged_model(saves=True)
         return self.loaders.has_begun_pass or self._further[optimizer] > PERSISTENT
 
     def _begin_training(self, stepping: Optimizer) -> None:
@@ -184,12 +193,23 @@ class ScriptObserver:
         )
         self.training.division.has_privacy = self.has_privacy
         self.loaders.steps = self.training
-        self.files.hide_writes(self.training.is_replaying)
+        self._merged_values = None
+        world.report({"changed_after_merge": 0.0})
+        if self._logs is not None:
+            self._logs.on_step(self.training.is_replaying)
+        self._hide_repeated_writes(self.training.is_replaying)
         atexit.register(self.on_exit)  # which so runs before `Gossip.close`
         util.Finalize(None, self.on_exit, exitpriority=0)  # if multiprocessing has started this
 
+    def _hide_repeated_writes(self, is_replaying: bool) -> None:
+        self.files.hide_writes(is_replaying)
+        if self._logs is not None:
+            self._logs.on_step(is_replaying)
+
     def _release_training(self) -> None:
         """Drop all references to the model and the optimizers of a training that has merged."""
+        if self.training is not None:
+            self._merged_values = self.training.merged_values
         self.training = None
         self.loaders.steps = None
         self.loaders.forget_training_loaders()
@@ -240,7 +260,7 @@ class ScriptObserver:
             loss = None if self.has_privacy else self.loss
             self.loss = None
             training.after_step(loss)
-            self.files.hide_writes(training.is_replaying)
+            self._hide_repeated_writes(training.is_replaying)
 
     def _count_own_step(self) -> None:
         """Count a step that the script has made without an optimizer of torch."""
@@ -339,11 +359,20 @@ class ScriptObserver:
         """Synchronise the model before the script evaluates or `saves` a `module` (None: all)."""
         self._count_own_step()
         training = self.training
+        if saves and any(each() is module for each in self._modules):
+            self.compare_with_merged()
         if training is None or not self._is_call_from_script:
             return
         if module is None or training.model.is_most_of_model(module):
             with self._in_decent_code():
                 training.load_averaged_model(saves)
+
+    def compare_with_merged(self) -> None:
+        """Tell the launcher how far the script has changed its weights since they were merged."""
+        values = self._merged_values if self.training is None else self.training.merged_values
+        distance = values.distance() if values and os.getpid() == self._pid else None
+        if distance is not None:
+            here().report({"changed_after_merge": distance})
 
     @property
     def _observes_process(self) -> bool:
@@ -382,7 +411,7 @@ class ScriptObserver:
         if self.training is not None:
             with self._in_decent_code():
                 self.training.merge()
-            self.files.hide_writes(False)
+            self._hide_repeated_writes(False)
             if not self.training.is_over:
                 self._release_training()
 
@@ -479,6 +508,7 @@ class ScriptObserver:
         if self.training is not None:
             with self._in_decent_code():
                 self.training.merge_without_loading(self._kinds)
+        self.compare_with_merged()
         self.files.end(here().me if here().asked_for_rank else None)
 
 

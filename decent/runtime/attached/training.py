@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from decent.files.worker_log import say
+from decent.model.memory import SampledValues
 from decent.model.modules import unfrozen
 from decent.runtime.attached import agreement
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode
@@ -30,6 +31,7 @@ from decent.runtime.attached.meetings import (
     pin_schedule_free_weights,
 )
 from decent.runtime.attached.model import ScriptModel
+from decent.runtime.attached.own_steps import ScriptOptimizer
 from decent.runtime.attached.step_size import GradientNorm, StepSize
 from decent.runtime.training_process.first_batch import batch_digest
 from decent.runtime.world import World
@@ -45,6 +47,8 @@ DISTURBED = 0.1
 """A step says little about the time alone if it has lacked a core for this share of its time."""
 DIGEST_EVERY = 16
 """steps between two looks at the data of a script without a loader"""
+ROUND_STEPS = 50
+"""A script that counts its steps is likely to save after a multiple of so many."""
 SAVED_BEFORE = (
     "the script has saved a worker's own model, because the workers did not meet at that step. "
     "The merged model is in the run folder"
@@ -76,6 +80,8 @@ class ScriptTraining:
         self.is_merged = False
         self.is_over = False
         """whether it was merged before the script's last step; later steps do nothing"""
+        self.merged_values: SampledValues | None = None
+        """None before the merge, and if the script has ended with just its worker's last step"""
         self.gradient_factor = 1.0
         """makes up for accumulated batches that were left out"""
         self._world = world
@@ -253,8 +259,21 @@ class ScriptTraining:
         self._start_timing()
         if self._has_run_ended:
             self._end_early()
-        elif has_pass_ended:
+            return
+        self._meet_before_constraint(has_pass_ended)
+        if has_pass_ended:
             self.on_pass_end(may_wait=True)
+
+    def _meet_before_constraint(self, has_pass_ended: bool) -> None:
+        """Meet now if the script constrains its weights next, and is then likely to save them."""
+        if self._meetings is None or not self._meetings.is_constrained:
+            return
+        if isinstance(self.optimizers[0], ScriptOptimizer):  # whose changes are the steps
+            return
+        ends = self._loaders.last_step_of_pass, self.framework.planned
+        is_last = has_pass_ended or any(self.step >= end for end in ends if end)
+        if is_last or self.step % ROUND_STEPS == 0:
+            self._meet(is_needed=is_last, is_likely=True)
 
     def _record_step(self) -> None:
         """Note the rates for checkpoints, and what the workers compare of this step."""
@@ -410,10 +429,13 @@ class ScriptTraining:
     def load_averaged_model(self, saves: bool, is_likely: bool = True) -> None:
         """Load the workers' averaged parameters before the script evaluates or saves the model."""
         self._is_saved |= saves
+        self._meet(saves, is_likely)
+
+    def _meet(self, is_needed: bool, is_likely: bool) -> None:
         if self._meetings is not None and self._may_sync_model:
             with self._timing_peer_wait():
                 self.division.exchange_before_meeting()
-                self._meetings.sync_with_peers(saves, is_likely)
+                self._meetings.sync_with_peers(is_needed, is_likely)
 
     @property
     def _has_run_ended(self) -> bool:
@@ -439,12 +461,18 @@ class ScriptTraining:
 
     def merge(self) -> None:
         """Give the script the merged model, because its training has ended."""
-        if not self.is_merged:
-            if self._meetings is not None and self._meetings.has_common_model:
-                self._meetings.end()  # so the script keeps what it has tested and saved
-            self._merge()
-            pin_schedule_free_weights(self.optimizers)
-            say(f"worker {self._world.me}: the script has the merged model from here on")
+        if self.is_merged:
+            return
+        meetings = self._meetings
+        if meetings is not None and meetings.has_common_model:
+            if meetings.is_constrained:  # the script has it already, and has constrained it
+                self.merge_without_loading([(p.dtype, p.device) for p in self.model.learnable])
+                return
+            meetings.end()  # so the script keeps what it has tested and saved
+        self._merge()
+        self.merged_values = SampledValues(self.model.learnable)
+        pin_schedule_free_weights(self.optimizers)
+        say(f"worker {self._world.me}: the script has the merged model from here on")
 
     def merge_without_loading(self, kinds: Sequence[tuple[torch.dtype, torch.device]]) -> None:
         """Take part in the merge, but leave the script's model unchanged.
@@ -460,6 +488,7 @@ class ScriptTraining:
         has_own_model = self._meetings is None or self._meetings.has_missed_mean
         if self._is_saved and has_own_model and self.gossip.peer_session is not None:
             self.gossip.warn(SAVED_BEFORE)
+        is_changed = self._meetings is not None and not self._meetings.is_model_unchanged()
         views: dict[int, Tensor] = {}
         if self._meetings is not None and self.gossip.peer_session is not None:
             self.division.exchange(at_once=True)
@@ -472,6 +501,9 @@ class ScriptTraining:
             else:
                 parameter.data = parameter.data.to(device, dtype, copy=True)
         self._merge()
+        self.merged_values = self._meetings.common_values if self._meetings else None
+        if self.merged_values is None and is_changed:
+            self.merged_values = SampledValues(learnable)
         for parameter, values in zip(learnable, own, strict=True):
             parameter.data = values
 
@@ -480,6 +512,7 @@ class ScriptTraining:
         self._numbers.leave_pass(self.step)
         self._show_speedup(self._stepped_s)
         if not self.is_over:
+            self.gossip.note(stopped_by_script=True)
             self._chooser.end()
             self.division.exchange(at_once=True)
         self.gossip.merge()
