@@ -16,16 +16,19 @@ from pathlib import Path
 steps = []
 
 def after_step(step):
-    '''Kill worker 1 at its 40th step, once the two have averaged; worker 0 waits for it there.'''
+    '''Kill worker 1 at its 40th step, once the two have averaged.
+
+    Worker 0 waits from step 35 until the other is back and done, so that this one skips no step.
+    '''
     steps.append(step)
     me, trace = decent.world().me, Path("run/workers/0/trace.jsonl")
     if me == 1 and step == 40 and steps[0] <= 1:
         while '"event":"mean"' not in trace.read_text():
             time.sleep(0.05)
         os.kill(os.getpid(), signal.SIGKILL)
-    if me == 1 and steps[0] > 1:
-        Path("back").touch()
-    while me == 0 and step == 40 and not Path("back").exists():
+    if me == 1 and step == 60:
+        Path("done").touch()
+    while me == 0 and step >= 35 and not Path("done").exists():
         time.sleep(0.05)
 """
 """Code for a script, whose Trainer calls `after_step`."""
