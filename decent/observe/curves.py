@@ -25,7 +25,7 @@ from decent.observe.traces import check_run_folder
 
 
 class Costs(NamedTuple):
-    """What a run has spent up to a point of its curve; None if that was not recorded."""
+    """The costs of a run up to a point of its curve; None if that was not recorded."""
 
     bytes: float | None = None
     """sent by a worker, on average"""

@@ -31,7 +31,7 @@ LONGEST_NAME = 60
 
 
 class Selection(msgspec.Struct):
-    """What a sweep has chosen for one method in one case. Folders are relative to the sweep's."""
+    """The choice of a sweep for one method in one case. Folders are relative to the sweep's."""
 
     case: str
     method: str

@@ -87,7 +87,7 @@ def is_first_here(here: World, merged: Sequence[int]) -> bool:
 
 @dataclass(frozen=True)
 class Copy:
-    """What a worker has noted at one step, and where its parameters and buffers are stored."""
+    """A worker's figures at one step, and the place of its parameters and buffers."""
 
     figures: Point
     offset: int

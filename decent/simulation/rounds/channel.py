@@ -11,6 +11,7 @@ bytes are counted. There are three channels:
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections import defaultdict
 from functools import cached_property
 from typing import Any
@@ -135,7 +136,7 @@ class Channel:
         return weighted_mean(rows, shares)
 
 
-class EncodingChannel(Channel):
+class EncodingChannel(Channel, ABC):
     """Base of the channels that encode their messages with `codec`, and count their bytes.
 
     A mean over all workers is cut into n parts. Each worker collects one part from all others, and
@@ -203,17 +204,17 @@ class EncodingChannel(Channel):
         self.exchanges += self.n - 1
         return self._mean(rows, shares, self.codec.for_means[1])
 
+    @abstractmethod
     def _multiply(self, matrix: Matrix, rows: Tensor) -> tuple[Tensor, Tensor]:
         """Return `rows` as they are sent, and the product of `matrix` with all such rows."""
-        raise NotImplementedError
 
+    @abstractmethod
     def _swap(self, edges: Ints, messages: Tensor, encoding: Encoding) -> tuple[Tensor, Tensor]:
         """Carry out `swap` with this encoding."""
-        raise NotImplementedError
 
+    @abstractmethod
     def _mean(self, rows: Tensor, shares: Tensor | None, codec: Codec) -> Tensor:
         """Carry out `mean`; `codec` rounds each value by itself."""
-        raise NotImplementedError
 
     def _refuse_codecs(self, *kinds: type[Codec]) -> None:
         if isinstance(self.codec, kinds):

@@ -16,7 +16,7 @@ NEAR = 0.3
 
 
 class TermHistory:
-    """What is known of a group of terms. It had the scale `earlier` before its factors changed."""
+    """The measurements of a group of terms, whose scale was `earlier` until its factors changed."""
 
     def __init__(self, earlier: Scale = Scale.UNCLEAR) -> None:
         self.scale = earlier
@@ -63,8 +63,8 @@ class TermHistory:
         self._is_steady &= self.is_established
         if not self._is_steady:
             return self
-        anew = TermHistory(self.scale if count == count_before else Scale.UNCLEAR)
-        return anew.follow(group, samples)
+        history = TermHistory(self.scale if count == count_before else Scale.UNCLEAR)
+        return history.follow(group, samples)
 
     def needs_reading(self, samples: int) -> bool:
         """Return whether a batch of so many `samples` would show something new."""
