@@ -36,7 +36,7 @@ from decent.files.records import MethodNames, Outcome, Status, Summary
 from decent.files.run_folder import RunFolder
 from decent.files.writing import warn_on_os_error, write_stored
 from decent.inputs import deadline, finder, toml, trust
-from decent.inputs.script import IN_WORKER, NONE, Script
+from decent.inputs.script import IN_WORKER, NONE, SUFFIXES, Script
 from decent.launcher import alone, secret_arguments
 from decent.launcher import resume as resuming
 from decent.observe import harm
@@ -130,8 +130,7 @@ def run(
     """Train the workers of a run, as `decent launch` does, and return its result.
 
     `config` is the name or the file of a configuration, a pair of both, its tables, a `Config`, or
-    the file of a script that uses `decent.Gossip`; by default the task "digits". A script gets the
-    `arguments`.
+    the file of a script or notebook; by default the task "digits". A script gets the `arguments`.
     `settings` change keys of the configuration: {"topology.rate": 0.1} or ["topology.rate=0.1"].
 
     `out` is the folder for the results, which must be new or empty; by default runs/NAME-TIME.
@@ -239,7 +238,7 @@ def make_plan(
 
     Raises InputError if the run is not possible.
     """
-    if isinstance(source, str | Path) and Path(source).suffix == ".py":
+    if isinstance(source, str | Path) and Path(source).suffix in SUFFIXES:
         script = Script(file=str(source), arguments=tuple(map(str, arguments)))
         source = None
     elif arguments:

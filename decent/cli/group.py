@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import signal
 import sys
 import threading
@@ -41,7 +42,8 @@ class CommandGroup(click.Group):
         streams.replace_unknown_characters(sys.stdout)
         streams.replace_unknown_characters(sys.stderr)
         # progress that cannot be shown must not end a run
-        sys.stderr = streams.without_write_errors(sys.stderr)
+        if isinstance(sys.stderr, io.TextIOWrapper):  # a kernel's stream leads to the notebook
+            sys.stderr = streams.without_write_errors(sys.stderr)
         streams.open_missing_streams()
         in_main_thread = threading.current_thread() is threading.main_thread()
         # A shell starts background jobs with SIGINT ignored; runs must end on it all the same.

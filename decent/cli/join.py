@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import os
 import shlex
-import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, chdir, closing, suppress
@@ -19,9 +18,9 @@ from decent import __version__
 from decent.cli import options
 from decent.cli.options import RunOptions
 from decent.errors import ConfigError, InputError, RuntimeFault
-from decent.files import text_files
 from decent.files.text_files import make_printable
 from decent.inputs.credentials import hide_in_arguments
+from decent.inputs.keyboard import can_ask
 
 if TYPE_CHECKING:
     from decent.execution import Plan
@@ -188,7 +187,7 @@ def _ask_to_join_local_run(network: LocalNetwork, own: RunOptions, yes: bool) ->
         code = folders.read_invitation_code(folder)
         if code is not None:
             return code
-    if not (yes or sys.stdin.isatty()):
+    if not (yes or can_ask()):
         raise _no_terminal_error()
 
     def show(number: str) -> None:
@@ -226,7 +225,7 @@ def _choose_run(network: LocalNetwork) -> Announcement:
     click.echo(err=True)
     number = 1
     if len(runs) > 1:
-        if not sys.stdin.isatty():
+        if not can_ask():
             message = "there are several runs, and no terminal to ask you"
             raise ConfigError(message, remedy="ask for the line `decent join CODE`")
         number = click.prompt("Which one?", type=click.IntRange(1, len(runs)), err=True)
@@ -441,6 +440,8 @@ def _no_terminal_error() -> ConfigError:
 def _show_files(offer: OfferedRun, arguments: Sequence[str]) -> None:
     """Show the names and sizes of the files, and the beginning of the first that is not empty. A
     script comes first."""
+    from decent.inputs.notebook import readable_text
+
     click.echo("This run trains with the code of another person:\n", err=True)
     for name, data in [*offer.files.items()][:SHOWN_FILES]:
         click.echo(f"  {len(data):>7} bytes  {make_printable(name)}", err=True)
@@ -455,7 +456,8 @@ def _show_files(offer: OfferedRun, arguments: Sequence[str]) -> None:
             err=True,
         )
     click.echo("", err=True)
-    lines = text_files.decode(next(filter(None, offer.files.values()), b"")).splitlines()
+    first = next((name for name, data in offer.files.items() if data), "")
+    lines = readable_text(offer.files.get(first, b""), first).splitlines()
     for line in lines[:SHOWN_LINES]:
         click.echo(f"  │ {make_printable(line)}", err=True)
     if len(lines) > SHOWN_LINES:
@@ -464,7 +466,7 @@ def _show_files(offer: OfferedRun, arguments: Sequence[str]) -> None:
 
 def _confirm_received_files(offer: OfferedRun) -> None:
     """Ask the user whether to run the received files. Ends the command if not."""
-    if not sys.stdin.isatty():
+    if not can_ask():
         raise _no_terminal_error()
     if offer.has_code:
         click.echo("It can do whatever you can do on this machine.", err=True)
@@ -485,8 +487,10 @@ def _confirm_received_files(offer: OfferedRun) -> None:
 
 def _received_file_lines(offer: OfferedRun) -> Iterator[str]:
     """Yield the lines of all received files."""
+    from decent.inputs.notebook import readable_text
+
     for name, data in offer.files.items():
         yield f"──── {make_printable(name)}\n\n"
-        for line in text_files.decode(data).splitlines():
+        for line in readable_text(data, name).splitlines():
             yield f"{make_printable(line)}\n"
         yield "\n"

@@ -17,6 +17,7 @@ import click
 from decent.cli import options
 from decent.cli.invite import InviteOptions, launch_with_invitation
 from decent.cli.options import RunOptions
+from decent.errors import ConfigError
 from decent.inputs import deadline
 
 if TYPE_CHECKING:
@@ -68,16 +69,16 @@ def _is_program(word: str, later: Sequence[str] = ()) -> bool:
     """Return whether the argument `word` names a script or command; `later` are those after it."""
     if not word or word.startswith("-") or word.endswith(".toml"):
         return False
-    if word.endswith(".py"):
-        return True
     from decent.inputs.finder import included_files
-    from decent.inputs.script import PYTHON, is_installed_command
+    from decent.inputs.script import PYTHON, SUFFIXES, is_installed_command
 
+    if word.endswith(SUFFIXES):
+        return True
     if word in included_files("launch") or PYTHON.fullmatch(word):
         return False
     if Path(word).is_file():
         return word.endswith(".sh") or is_installed_command(Path(word).name.removesuffix(".exe"))
-    has_argument = bool(later) and not later[0].startswith("-") and not later[0].endswith(".py")
+    has_argument = bool(later) and not later[0].startswith("-") and not later[0].endswith(SUFFIXES)
     return is_installed_command(word) or has_argument or bool(later and shutil.which(word))
 
 
@@ -158,6 +159,7 @@ def launch(
       decent launch
       decent launch digits -n 4 --set topology.rate=0.1 --compare
       decent launch train.py --epochs 3
+      decent launch train.ipynb
       decent launch trl sft --config sft.yaml
       decent launch -n 4 --averaging gossip train.py
       decent launch run.toml -m package.train --epochs 3
@@ -283,10 +285,16 @@ def config_and_script(
     targets: tuple[str, ...], module: str | None, arguments: tuple[str, ...]
 ) -> tuple[options.Target, Script]:
     """Split a command's positional arguments into the configuration and the script to run."""
-    from decent.inputs.script import NONE, PYTHON, Script, command_name
+    from decent.inputs.notebook import is_notebook
+    from decent.inputs.script import IN_WORKER, NONE, PYTHON, SUFFIXES, Script, command_name
 
     words = [each for each in targets if not PYTHON.fullmatch(each)]
-    file = next((each for each in words if each.endswith(".py")), None)
+    file = next((each for each in words if each.endswith(SUFFIXES)), None)
+    if file and is_notebook(file) and IN_WORKER in os.environ:  # it may be launching itself
+        raise ConfigError(
+            f"a worker of a run cannot launch {file}",
+            remedy="give the cell with this command the tag skip-execution",
+        )
     script = NONE
     if file or module:
         script = Script(file=file, module=module, arguments=arguments)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 HIDDEN = "<secret>"
@@ -96,6 +97,16 @@ def find_secrets(text: str, is_code: bool = False) -> Iterator[Secret]:
         for found in pattern.finditer(text):
             if is_secret(found["name"], found["value"]):
                 yield Secret(*found.span("value"), f"a value for {found['name']}")
+
+
+def find_secrets_in_cell(text: str, is_shell: bool) -> Iterator[Secret]:
+    """Yield the secrets in a cell of a notebook, whose commands and magics need no quotes."""
+    yield from find_secrets(text, is_code=True)
+    for line in re.finditer(r"(?m)^.+" if is_shell else r"(?m)^[ \t]*[!%].+", text):
+        words = [each.strip("\"'") for each in line[0].replace("=", " ").split()]
+        for name, value in pairwise(words):
+            if not value.startswith(("$", "-")) and is_secret(name, value):
+                yield Secret(*line.span(), f"a value for {name}")
 
 
 def is_secret(name: str, value: str) -> bool:

@@ -23,13 +23,15 @@ from typing import Any
 import msgspec
 
 from decent.errors import ConfigError
-from decent.inputs import credentials
+from decent.inputs import credentials, notebook
 
 IN_WORKER = "DECENT_RUN"
 """the environment variable that tells the program of a worker which run folder it belongs to"""
 NOT_FOR_SCRIPTS = ("task", "optimizer", "batch_size", "method", "simulation")
 """keys that describe decent's own training loop"""
 KINDS = ("file", "module", "command")
+SUFFIXES = (".py", notebook.SUFFIX)
+"""of the files that can be a script"""
 PYTHON = re.compile(r"python[\d.]*")
 SETTING = re.compile(r"([\w.+-]+)=(.*)", re.DOTALL)
 """an argument such as --data=photos or data.path=photos"""
@@ -43,8 +45,8 @@ class Script(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     """The program that every worker runs, if `file`, `module` or `command` is set."""
 
     file: str | None = None
-    """The Python script that every worker runs. The path is relative to the configuration's
-    folder."""
+    """The Python script or notebook that every worker runs. The path is relative to the
+    configuration's folder."""
     module: str | None = None
     """A Python module to run instead of a file, as `python -m` does."""
     command: str | None = None
@@ -106,9 +108,11 @@ class Script(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
         return self.program.rpartition(".")[2]
 
     def check(self) -> None:
-        """Raise ConfigError if the program does not exist. Nothing is imported."""
+        """Raise ConfigError if the program is missing or unusable. Nothing is imported."""
         if self.file is not None and not Path(self.file).is_file():
             raise ConfigError(f"{self.file}: no such file", remedy="check the path of the script")
+        if self.file is not None and notebook.is_notebook(self.file):
+            notebook.check_notebook(self.file)
         package = self.package
         if self.module and PathFinder.find_spec(package, [str(Path.cwd()), *sys.path]) is None:
             remedy = "start decent in the folder that contains it, or install it"

@@ -52,7 +52,7 @@ def _same_code(first: str, second: str) -> bool:
     second_file, _, second_attribute = second.rpartition(".py:")
     if first_file and second_file and first_attribute == second_attribute:
         return _same_file(f"{first_file}.py", f"{second_file}.py")
-    return first.endswith(".py") and _same_file(first, second)
+    return first.endswith((".py", ".ipynb")) and _same_file(first, second)
 
 
 def _same_file(named: str, trusted: str) -> bool:

@@ -30,7 +30,7 @@ from decent.errors import ConfigError, DamagedFile, InputWarning
 from decent.files import digests
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_json
-from decent.inputs import script
+from decent.inputs import notebook, script
 from decent.inputs.trust import is_import_path
 from decent.launcher.resume import flatten_settings, topology_digest
 from decent.runtime.shared.project import find_modules
@@ -222,6 +222,10 @@ def _source_digest(name: str) -> str:
     """Return the digest of a script or module, whatever its line endings, without importing
     anything; empty if its file is not found."""
     path = Path(name)
+    if notebook.is_notebook(name):
+        with suppress(OSError, ConfigError):
+            return digests.digest_of([notebook.only_code(path.read_bytes(), name)]).hex()
+        return ""
     if not name.endswith(".py"):
         places = [str(Path.cwd()), *sys.path]
         parts = name.split(".")

@@ -27,7 +27,7 @@ from decent.inputs.script import Script
 from decent.launcher import secret_arguments
 from decent.launcher.capacity import check_capacity, startup_time_s, warn_of_shared_gpus
 from decent.launcher.resume import RunRecord, check_not_simulated
-from decent.launcher.worker_process import ENDED, STARTING, WorkerProcess
+from decent.launcher.worker_process import ENDED, STARTING, UnseenPrograms, WorkerProcess
 from decent.merge import sets
 from decent.runtime.process import entry
 from decent.runtime.shared.assignment import WorkerAssignment
@@ -53,6 +53,7 @@ WRITE_S = 60.0
 """the time that a worker gets to write its checkpoint or model after it was asked to stop"""
 
 PEERS_FAILED = "all its neighbours had failed. To let it continue alone, set merge.alone = true"
+NO_TRAINING = "its script has ended without training"
 NOT_RESTARTED = (
     "It was not restarted, because that is only possible in the first training of a script"
 )
@@ -172,6 +173,7 @@ class Supervisor:
         runtime = msgspec.structs.replace(config.runtime, start_s=patience_s)
         assigned = msgspec.structs.replace(self.config, runtime=runtime)
         self._assigned = secret_arguments.reveal(assigned)
+        self._unseen = UnseenPrograms(self.processes if config.script.is_set else [])
         self._was_ready = False  # whether all workers of this machine have been ready
         self._merged = set[int]()  # workers in the merged model, as a worker that is done reports
 
@@ -230,6 +232,7 @@ class Supervisor:
                 code = process.child.exitcode
                 if code is not None:
                     self._handle_exit(process, code)
+            self._unseen.check()
             self._report_absent_workers()
             self._record_early_exits()
             self._open_start_gate(control)
@@ -394,6 +397,8 @@ class Supervisor:
                 Endpoints(self.out).publish(process.worker, Endpoint(gone=LEFT))
             if result:
                 self._merged.update(result["merged_among"])
+            elif not started:  # after `os.exec` or `os._exit`, it has not told the others itself
+                Endpoints(self.out).publish(process.worker, Endpoint(gone=NO_TRAINING))
             return
         if "limits" in process.status:
             self._start_with_other_parts(process)

@@ -1,16 +1,22 @@
-"""A worker's process as its supervisor sees it: its status, and why it has ended."""
+"""A worker's process as its supervisor sees it: its status, why it has ended, and which
+programs it runs in the place of a training."""
 
 from __future__ import annotations
 
+import shlex
 import signal
+import textwrap
 import time
+import warnings
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, cast
 
 from decent import errors
-from decent.errors import ConfigError, InputError
+from decent.errors import ConfigError, InputError, InputWarning
 from decent.files.records import PartLimits, Status
 from decent.files.run_folder import WorkerFolder
+from decent.inputs.credentials import hide_in_arguments
 from decent.runtime.process.failure import describe_last_output
 from decent.runtime.shared.processes import INTERRUPTED
 from decent.system.children import Child
@@ -22,6 +28,22 @@ ENDED = ("done", "left", "dead")
 """states of a worker whose process has ended"""
 CRASHES = ("SIGABRT", "SIGSEGV", "SIGBUS", "SIGILL", "SIGFPE")
 """signals that a process causes itself, so its log may say why"""
+TORCH = "torch_cpu"
+"""part of the name of a library that every build of torch loads"""
+KNOWN_PROGRAMS = (
+    "from multiprocessing.",
+    "from decent.system.spawn",
+    "compile_worker",
+    "loky.backend",
+)
+"""parts of the command lines of workers, and of the helpers of loaders, torch.compile and joblib"""
+LOOK_EVERY_S = 1.0
+WARN_AFTER_S = 15.0
+"""how long a program may run without a warning, as one that only prints the version of torch"""
+LAUNCH_ITSELF = (
+    "launch the script or notebook that trains, as in `decent launch train.py` or `decent launch "
+    "train.ipynb`. If it needs another Python environment, install decent there"
+)
 
 
 class ExitReason(NamedTuple):
@@ -115,3 +137,60 @@ class WorkerProcess:
         """Kill the worker's process and all processes that it has started."""
         self.ended_because = self.ended_because or why
         self.child.kill()
+
+
+class UnseenPrograms:
+    """Notices workers that do not train, but run another program that uses torch.
+
+    They are watched from outside, because that program may have replaced the worker's process, or
+    have another Python and none of its environment variables.
+    """
+
+    def __init__(self, processes: Sequence[WorkerProcess]) -> None:
+        self._processes = processes
+        self._programs: dict[int, list[str]] = {}  # the latest of each worker that has not trained
+        self._since_s: dict[int, float] = {}
+        self._due_s = time.perf_counter() + LOOK_EVERY_S
+        self._has_warned = False
+
+    def check(self) -> None:
+        """Warn of such a program. Raise ConfigError once all have ended, if no worker has trained.
+
+        Workers that have waited for them would only repeat their work.
+        """
+        if any(each.status.get("gossip") or each.state == "ready" for each in self._processes):
+            self._processes = []
+        owners = [each for each in self._processes if each.worker in self._programs]
+        if owners and all(each.state == "done" for each in owners):
+            raise ConfigError(
+                "the command has ended without a training step that decent could see, so no work "
+                f"was shared. It ran {self._describe(owners[0].worker)} as a separate program",
+                remedy=LAUNCH_ITSELF,
+            )
+        if time.perf_counter() >= self._due_s:
+            for process in self._processes:
+                if process.state == "starting":
+                    self._look_at(process)
+            self._due_s = time.perf_counter() + LOOK_EVERY_S
+
+    def _look_at(self, process: WorkerProcess) -> None:
+        worker = process.worker
+        words = process.child.find_program(TORCH, KNOWN_PROGRAMS)
+        if not words:
+            return
+        if words != self._programs.get(worker):
+            self._programs[worker] = words
+            self._since_s[worker] = time.perf_counter()
+        if not self._has_warned and time.perf_counter() > self._since_s[worker] + WARN_AFTER_S:
+            self._has_warned = True
+            warnings.warn(
+                f"worker {worker} runs {self._describe(worker)} as a separate program, whose "
+                "training decent can neither see nor share. If it trains, stop the run, and "
+                f"{LAUNCH_ITSELF}",
+                InputWarning,
+                stacklevel=2,
+            )
+
+    def _describe(self, worker: int) -> str:
+        line = shlex.join(hide_in_arguments(self._programs[worker]))
+        return f"`{textwrap.shorten(line, 200, placeholder=' …')}`"

@@ -12,6 +12,7 @@ from rich.file_proxy import FileProxy
 from rich.text import Text
 
 from decent.errors import describe_exception
+from decent.inputs.keyboard import is_in_notebook
 
 
 def make_console(
@@ -20,10 +21,17 @@ def make_console(
     """Return a console that prints every string literally.
 
     Names such as `rate[/s]` or `host:x:1` come from users, so brackets and colons must not be read
-    as markup or emoji. For styles, use `rich.text.Text`.
+    as markup or emoji. For styles, use `rich.text.Text`. In a notebook it prints plain lines.
     """
     return Console(
-        stderr=stderr, soft_wrap=soft_wrap, width=width, markup=False, emoji=False, highlight=False
+        stderr=stderr,
+        soft_wrap=soft_wrap,
+        width=width,
+        markup=False,
+        emoji=False,
+        highlight=False,
+        force_terminal=False if is_in_notebook() else None,
+        force_jupyter=False,
     )
 
 

@@ -13,11 +13,14 @@ when something is drawn.
 from __future__ import annotations
 
 import math
+import os
 import re
+import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from io import StringIO
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 BLUE, VERMILION, GREEN, PURPLE = "#0072B2", "#D55E00", "#009E73", "#CC79A7"
@@ -73,24 +76,39 @@ FORMATS: dict[str, dict[str, None]] = {
 
 @contextmanager
 def use_plot_style(changes: dict[str, Any] | None = None) -> Iterator[None]:
-    """Apply the style, with these `changes`, to all plots in a `with` block. No window opens."""
+    """Apply the style, with these `changes`, to all plots in a `with` block."""
     from cycler import cycler
-    from matplotlib import pyplot
 
-    pyplot.switch_backend("svg")
     look: Any = {**STYLE, "axes.prop_cycle": cycler(color=CYCLE), **(changes or {})}
-    with pyplot.rc_context(look):
-        try:
-            yield
-        finally:
-            pyplot.close("all")
+    with _import_matplotlib().rc_context(look):
+        yield
+
+
+def _import_matplotlib() -> ModuleType:
+    """Import matplotlib, even if MPLBACKEND names a backend that only a notebook's kernel has."""
+    backend = os.environ.pop("MPLBACKEND", None) if "matplotlib" not in sys.modules else None
+    try:
+        import matplotlib
+    finally:
+        if backend is not None:
+            os.environ["MPLBACKEND"] = backend
+    if backend:
+        with suppress(ValueError):  # for the plots of the program that calls decent
+            matplotlib.rcParams["backend"] = backend
+    return matplotlib
 
 
 def panels(columns: int, rows: int = 1, width: float = 4.2, height: float = 3.3) -> tuple[Any, Any]:
-    """Return a figure and its axes, as `pyplot.subplots` does; sizes are in inches per panel."""
-    from matplotlib import pyplot
+    """Return a figure and its axes, as `pyplot.subplots` does; sizes are in inches per panel.
 
-    return pyplot.subplots(rows, columns, figsize=(width * columns, height * rows))
+    pyplot does not know the figure, so the backend and the figures of a notebook stay as they are.
+    """
+    from matplotlib.backends.backend_svg import FigureCanvasSVG
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(width * columns, height * rows))
+    FigureCanvasSVG(figure)
+    return figure, figure.subplots(rows, columns)
 
 
 def line(axes: Any, x: Sequence[float], y: Sequence[float], label: str, **options: Any) -> None:

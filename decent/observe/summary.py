@@ -345,7 +345,8 @@ def _describe_bad_exit(result: WorkerResult, apart: bool) -> str:
     no_steps = "" if steps else "never called gossip.step()"
     ends = {
         "none": "did not create a decent.Gossip, and made no step with an optimizer of torch, so "
-        f"it was not merged. If it trains in another way, add these lines:\n{LINES_TO_ADD}",
+        "it was not merged. If it starts another program that trains, launch that script or "
+        f"notebook itself. If it trains in another way, add these lines:\n{LINES_TO_ADD}",
         "unsaid": f"exited {after} without cleaning up, as os._exit() does; {model}",
         "training": f"ended {after} without calling gossip.merge(); {model}",
         "merging": f"left gossip.merge() {after}, before the merge was complete; {model}",

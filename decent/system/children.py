@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from typing import Any
@@ -67,6 +67,25 @@ class Child:
         except psutil.Error:
             return False
         return status in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
+
+    def find_program(self, library: str, ignored: Sequence[str]) -> list[str]:
+        """Return the command line of this process or a descendant that has loaded `library`.
+
+        Command lines that contain one of the texts `ignored` do not count. The result is empty if
+        there is none, and on macOS, which does not list the libraries of a process.
+        """
+        import psutil
+
+        with suppress(psutil.Error):
+            root = psutil.Process(self.pid)
+            for process in (root, *root.children(recursive=True)):
+                with suppress(psutil.Error, OSError, AttributeError):
+                    words: list[str] = process.cmdline()
+                    if any(text in word for text in ignored for word in words):
+                        continue
+                    if any(library in os.path.basename(m.path) for m in process.memory_maps()):
+                        return words
+        return []
 
     def kill(self) -> None:
         """End the process at once, with all processes that it has started."""

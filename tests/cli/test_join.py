@@ -67,7 +67,7 @@ def test_the_user_is_asked(
     run: Mock, monkeypatch: pytest.MonkeyPatch, answers: str, reads: bool, runs: bool
 ) -> None:
     """They can read all files first."""
-    monkeypatch.setattr(sys.modules["decent.cli.join"], "sys", Mock())  # has a terminal
+    monkeypatch.setattr(sys.modules["decent.cli.join"], "can_ask", lambda: True)
     done = CliRunner().invoke(main, ["join", CODE], input=answers)
     assert "train.py" in done.output
     assert "helper.py" in done.output
@@ -109,7 +109,7 @@ def test_the_cards_are_tried_before_the_user_is_asked(
     run: Mock, monkeypatch: pytest.MonkeyPatch, change: str, words: str, warning: str, workers: int
 ) -> None:
     variables = imitate_cards(Path("cards").resolve(), 2, change) | {"CUDA_VISIBLE_DEVICES": "0,1"}
-    monkeypatch.setattr(sys.modules["decent.cli.join"], "sys", Mock())  # has a terminal
+    monkeypatch.setattr(sys.modules["decent.cli.join"], "can_ask", lambda: True)
     monkeypatch.setattr(Participant, "launch", lambda self, *_, **__: run(self.workers))
     done = CliRunner().invoke(main, ["join", CODE, *words.split()], input="y\n", env=variables)
     before = done.output.partition("Run it?")[0]

@@ -145,7 +145,7 @@ class VirtualEnvironment:
         return self._run_pip(["install", *options, *names], tell)
 
     def _run_pip(self, words: Sequence[str], tell: Callable[[str], None]) -> bool:
-        command = [str(self.python), "-P", "-m", "pip", *words]
+        command = [str(self.python), "-P", "-m", "pip", "--no-input", *words]
         with (
             self._log.open("ab") as log,
             subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as pip,

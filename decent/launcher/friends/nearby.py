@@ -11,6 +11,7 @@ from pathlib import Path
 from decent.files.machines import MembershipRecord
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_atomic
+from decent.inputs.keyboard import is_in_notebook
 from decent.launcher.friends.invitation import InvitationCode
 from decent.launcher.servers import Place
 from decent.system import shell, terminal
@@ -90,7 +91,7 @@ class JoinRequestHandler:
         terminal.typed_text()  # what was typed before is no answer to this
         self._typed = ""
         how = "run:\n  " + shell.quote("decent", "invite", str(self._out), "--accept", number)
-        if terminal.has_keyboard():
+        if terminal.has_keyboard() and not is_in_notebook():
             word = "y" if len(self._shown) == 1 else "the number"
             how = f"type {word} and Enter (n: no), or {how}"
         _print_notice(

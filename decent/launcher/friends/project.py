@@ -16,7 +16,7 @@ import msgspec
 from decent.config import Config
 from decent.errors import ConfigError
 from decent.files import text_files
-from decent.inputs import credentials
+from decent.inputs import credentials, notebook
 from decent.inputs.script import option_values
 from decent.runtime.shared.project import (
     MOST_IN_FOLDER,
@@ -80,11 +80,10 @@ class ProjectFiles:
             )
         if name not in self.files:
             self.files[name] = file.read_bytes()
+            if notebook.is_notebook(file):
+                self.files[name] = notebook.only_code(self.files[name], str(file))
             self._check_size()
-            text = text_files.decode(self.files[name])
-            check_no_secret(
-                file, text, credentials.find_secrets(text, is_code=file.suffix == ".py")
-            )
+            _check_source_has_no_secret(file, self.files[name])
         return name
 
     def _path_in_project(self, file: Path) -> str | None:
@@ -172,6 +171,19 @@ class ProjectFiles:
             return True
         is_few = len(kinds) < MOST_IN_FOLDER or bool(ABOUT_SETTINGS.search(name))
         return is_few and all(each in NEXT_TO_SETTINGS for each in kinds)
+
+
+def _check_source_has_no_secret(file: Path, data: bytes) -> None:
+    if notebook.is_notebook(file):
+        for cell in notebook.parse_cells(data, str(file)):
+            place = file.with_name(f"{file.name}, cell {cell.number}")
+            secrets = credentials.find_secrets_in_cell(
+                cell.source, notebook.is_shell_cell(cell.source)
+            )
+            check_no_secret(place, cell.source, secrets)
+    else:
+        text = text_files.decode(data)
+        check_no_secret(file, text, credentials.find_secrets(text, is_code=file.suffix == ".py"))
 
 
 def check_no_secret(file: Path, text: str, secrets: Iterator[credentials.Secret]) -> None:

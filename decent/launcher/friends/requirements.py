@@ -24,7 +24,7 @@ from packaging.utils import canonicalize_name
 from decent.config import Config
 from decent.errors import ConfigError
 from decent.extras import EXTRAS
-from decent.inputs.script import option_values
+from decent.inputs.script import SUFFIXES, option_values
 from decent.launcher.agreement import OWN_FILES
 from decent.launcher.friends.project import ProjectFiles, is_hidden
 from decent.runtime.shared.project import parse_source
@@ -327,14 +327,14 @@ def _find_data(
     written = [
         each
         for name, source in sources.items()
-        if name.endswith(".py")
-        for each in _string_literals_in(parse_source(source))
+        if name.endswith(SUFFIXES)
+        for each in _string_literals_in(parse_source(source, name))
         if each.option not in replaced
     ]
     written += [
         RequiredDataPath(value)
         for name, source in sources.items()
-        if not name.endswith(".py")
+        if not name.endswith(SUFFIXES)
         for value in SETTING.findall(source.decode(errors="replace"))
     ]
     code = {part for name in sources for part in (name, name.partition("/")[0])}

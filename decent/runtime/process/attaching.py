@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from ast import PyCF_ALLOW_TOP_LEVEL_AWAIT
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -17,6 +18,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from decent.errors import ConfigError, DecentError
 from decent.files.run_folder import RunFolder
 from decent.files.worker_log import say
+from decent.inputs.notebook import python_sources
 from decent.inputs.script import LINES_TO_ADD
 from decent.runtime.attached import hooks, main_process
 from decent.runtime.attached.files import OwnFiles
@@ -60,8 +62,11 @@ def names_used_with_decent(world: World) -> set[str]:
 def names_used_in_file(file: Path) -> set[str]:
     """Return the global names, attributes and modules that the code of a file uses."""
     left = []
-    with suppress(OSError, SyntaxError, ValueError):
-        left.append(compile(file.read_bytes(), file, "exec", dont_inherit=True))
+    flags = PyCF_ALLOW_TOP_LEVEL_AWAIT
+    with suppress(OSError):
+        for source in python_sources(file.read_bytes(), file.name):
+            with suppress(SyntaxError, ValueError):
+                left.append(compile(source, file, "exec", flags, dont_inherit=True))
     names = set[str]()
     while left:
         code = left.pop()

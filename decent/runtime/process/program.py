@@ -1,5 +1,5 @@
-"""Run a training script as a program of its own, like `python SCRIPT.py`, `python -m MODULE` or a
-command that a package has installed.
+"""Run a training script as a program of its own, like `python SCRIPT.py`, `python -m MODULE`, a
+notebook, or a command that a package has installed.
 
 A worker is a fork of a server process, in which Python itself runs no program. So this module does
 what Python does around one: the script is the module `__main__` until the process ends, an error
@@ -20,7 +20,9 @@ from multiprocessing import process
 from pathlib import Path
 from types import ModuleType
 
+from decent.inputs.notebook import is_notebook
 from decent.inputs.script import Script, find_command
+from decent.runtime.process.notebook.cells import run_notebook
 from decent.runtime.shared.processes import StopSignalHandler
 
 LAUNCHER_MODULES = "torch.distributed.run", "accelerate.commands.launch"
@@ -42,6 +44,9 @@ def run_main(script: Script) -> None:
     elif script.file is None:
         sys.path.insert(0, str(Path.cwd()))
         runpy._run_module_as_main(str(script.module))  # type: ignore[attr-defined]
+    elif is_notebook(script.file):
+        sys.path[:0] = [str(Path(script.file).resolve().parent), ""]  # "" follows `%cd`
+        run_notebook(script.file, main)
     else:
         sys.path.insert(0, str(Path(script.file).resolve().parent))
         loader = SourceFileLoader("__main__", script.file)

@@ -15,6 +15,7 @@ from threading import Lock
 from typing import NamedTuple
 
 from decent.config import NAMED, Config
+from decent.inputs.notebook import python_sources
 from decent.inputs.trust import is_import_path
 
 PARSING = Lock()
@@ -129,12 +130,14 @@ def _locate_modules(name: str, folder: Path) -> Iterator[tuple[str, Path]]:
         # a folder without __init__.py can contain modules, too
 
 
-def parse_source(source: bytes) -> ast.Module:
-    """Return the syntax tree of a source file; an empty one if it has errors, which are reported
-    when it runs."""
-    with suppress(SyntaxError, ValueError, RecursionError), PARSING:
-        return ast.parse(source)
-    return ast.Module([], [])
+def parse_source(data: bytes, name: str) -> ast.Module:
+    """Return the syntax tree of the source file or notebook `name`. A file or cell with errors is
+    left out: they are reported when it runs."""
+    tree = ast.Module([], [])
+    for source in python_sources(data, name):
+        with suppress(SyntaxError, ValueError, RecursionError), PARSING:
+            tree.body += ast.parse(source).body
+    return tree
 
 
 def _imported_names(file: Path, module: str, always: bool) -> list[str]:
@@ -145,7 +148,7 @@ def _imported_names(file: Path, module: str, always: bool) -> list[str]:
     package = module if file.name == "__init__.py" else module.rpartition(".")[0]
     names: list[str] = []
     with suppress(OSError):
-        tree = parse_source(file.read_bytes())
+        tree = parse_source(file.read_bytes(), file.name)
         for node in tree.body if always else ast.walk(tree):
             if isinstance(node, ast.Import):
                 names += [alias.name for alias in node.names]

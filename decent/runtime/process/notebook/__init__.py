@@ -1,0 +1,1 @@
+"""Run a Jupyter notebook in the process of a worker, without a kernel."""
