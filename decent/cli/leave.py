@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 import click
@@ -26,22 +25,12 @@ def leave(folder: Path, place: tuple[int, ...]) -> None:
       decent leave runs/digits-20260101-120000
       decent leave runs/digits-20260101-120000 --place 2
     """
-    from decent.launcher.departure import (
-        POLL_S,
-        all_wait,
-        ask_to_leave,
-        cancel_leave_request,
-        have_left,
-    )
+    from decent.launcher.departure import all_wait, ask_to_leave, wait_until_left
 
     if all_wait(folder):
         click.get_current_context().invoke(finish, folder=folder)
         return
     leaving = ask_to_leave(folder, place)
-    try:
-        while not have_left(folder, leaving):
-            time.sleep(POLL_S)
-    finally:  # after Ctrl-C, for example
-        cancel_leave_request(folder, leaving)
+    wait_until_left(folder, leaving)
     names = ", ".join(map(str, leaving))
     click.echo(f"left the run: {names}", err=True)

@@ -16,6 +16,7 @@ from typing import Any, BinaryIO
 
 from decent import compat
 from decent.errors import ConfigError, DamagedFile
+from decent.files.reminders import reminding
 from decent.system.files import flush_to_disk, replace
 from decent.system.locks import PathLock
 
@@ -109,8 +110,15 @@ def folder_lock(folder: Path, wait: bool = False) -> Iterator[None]:
     found = folder.stat()
     key = found.st_dev, found.st_ino
     with closing(PathLock(folder)) as lock:
-        if not _held.get(key) and not lock.acquire(wait):
-            raise ConfigError(f"{folder}: this run is still running", remedy="stop it first")
+        if not _held.get(key) and not lock.acquire(wait=False):
+            if not wait:
+                raise ConfigError(f"{folder}: this run is still running", remedy="stop it first")
+            text = (
+                f"waiting for another process of decent that writes to {folder}. If this does not "
+                "end, check that none is suspended, or stop with Ctrl-C"
+            )
+            with reminding(lambda: text):
+                lock.acquire(wait=True)
         _held[key] = _held.get(key, 0) + 1
         try:
             yield

@@ -14,14 +14,20 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from decent.errors import ConfigError, describe_exception
 from decent.extras import install_hint
+from decent.files.reminders import reminding
 from decent.launcher.hosts import send_line
 from decent.runtime.shared.processes import FAILED, MISUSED
+from decent.runtime.shared.waiting import name_workers
 from decent.transport.rendezvous_server import RendezvousServer
+
+ANSWER_S = 5.0
+"""an actor that does not answer in this time is taken to have no node yet"""
 
 
 class WorkerActor:
@@ -50,6 +56,9 @@ class WorkerActor:
         assert self._process.stdout is not None
         summary = self._process.stdout.read()
         return self._process.wait(), summary
+
+    def answer(self) -> None:
+        """Do nothing. The call returns once Ray has started this actor."""
 
     def stop(self) -> None:
         if self._process is not None:
@@ -85,7 +94,8 @@ def launch(
         given = os.getcwd(), token, [*own, *arguments]
         actors = [actor_type.remote(worker) for worker in range(workers)]
         runs = [actor.run.remote(*given) for actor in actors]
-        return _wait_for_workers(ray, actors, runs, print_text)
+        with reminding(partial(_describe_wait, ray, actors)):
+            return _wait_for_workers(ray, actors, runs, print_text)
 
 
 def _connect_to_ray() -> Any:
@@ -96,8 +106,22 @@ def _connect_to_ray() -> Any:
         raise ConfigError(
             "--engine ray needs Ray, which is not installed", remedy=install_hint("ray")
         ) from None
-    ray.init(logging_level=logging.WARNING)
+    text = "waiting for Ray's cluster to answer. Check it with `ray status`, or stop with Ctrl-C"
+    with reminding(lambda: text):
+        ray.init(logging_level=logging.WARNING)
     return ray
+
+
+def _describe_wait(ray: Any, actors: Sequence[Any]) -> str:
+    """Name the workers that Ray has yet to start or restart. The others print their progress."""
+    calls = [actor.answer.remote() for actor in actors]
+    _, unanswered = ray.wait(calls, num_returns=len(calls), timeout=ANSWER_S)
+    if not unanswered:
+        return ""
+    return (
+        f"waiting for Ray to find room for {name_workers(sorted(map(calls.index, unanswered)))}. "
+        "`ray status` shows what is free. Add a node, or press Ctrl-C twice and use fewer workers"
+    )
 
 
 @contextmanager

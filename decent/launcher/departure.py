@@ -8,10 +8,16 @@ from pathlib import Path
 
 from decent import config as configs
 from decent.errors import ConfigError, RuntimeFault
+from decent.files.reminders import reminding
 from decent.files.run_folder import RunFolder
 from decent.files.writing import is_locked, read_stored
+from decent.runtime.shared.waiting import name_workers
 
 POLL_S = 0.3
+IF_STUCK = (
+    "If this does not end, look into the workers' log.txt, and stop the run with Ctrl-C in its own "
+    "terminal"
+)
 
 
 def _worker_states(folder: Path) -> dict[int, str]:
@@ -50,9 +56,11 @@ def _check_not_round_based(config: configs.Config) -> None:
 def wait_for_end(folder: Path) -> Path | None:
     """Wait until the run has ended after `ask_to_finish`. Return its merged model, if any."""
     files = RunFolder(folder)
+    text = f"waiting for all workers to complete their step, merge and end. {IF_STUCK}"
     try:
-        while is_locked(folder):
-            time.sleep(POLL_S)
+        with reminding(lambda: text):
+            while is_locked(folder):
+                time.sleep(POLL_S)
     finally:  # a request that no worker has seen must not end the resumed run
         for worker in files.existing_workers():
             worker.finish.unlink(missing_ok=True)
@@ -88,6 +96,22 @@ def ask_to_leave(folder: Path, workers: Sequence[int] = ()) -> list[int]:
     for worker in leaving:
         files.worker(worker).leave.touch()
     return leaving
+
+
+def wait_until_left(folder: Path, workers: Sequence[int]) -> None:
+    """Wait for `workers` after `ask_to_leave`. Raises RuntimeFault if the run ends before."""
+    files = RunFolder(folder)
+
+    def describe() -> str:
+        staying = [each for each in workers if not files.worker(each).result.exists()]
+        return f"waiting for {name_workers(staying)} to complete a step and leave. {IF_STUCK}"
+
+    try:
+        with reminding(describe):
+            while not have_left(folder, workers):
+                time.sleep(POLL_S)
+    finally:  # after Ctrl-C, for example
+        cancel_leave_request(folder, workers)
 
 
 def cancel_leave_request(folder: Path, workers: Sequence[int]) -> None:

@@ -24,8 +24,9 @@ from typing import IO, NamedTuple
 
 from decent.errors import ConfigError, RuntimeFault
 from decent.files import text_files
+from decent.files.reminders import reminding
 from decent.files.run_folder import RunFolder
-from decent.runtime.shared.processes import MISUSED
+from decent.runtime.shared.processes import FAILED, MISUSED
 from decent.system import WINDOWS
 from decent.system.signals import interrupt_self, kill_self
 
@@ -39,6 +40,8 @@ BEGINNING = "output-of-decent"
 """a line on the standard output of ssh, before which the host's login shell may print others"""
 RESULTS_S = 10.0
 """how long to wait for the rest of a host's output when its ssh has ended"""
+CONFIGURATION_S = 30.0
+"""time limit of `ssh -G`, which may run commands of the user's configuration"""
 OPTIONS = ("-o", "BatchMode=yes", "-o", "ServerAliveInterval=15")
 
 
@@ -95,6 +98,7 @@ def launch(
     token = secrets.token_urlsafe(24)
     running: dict[str, subprocess.Popen[str]] = {}
     readers = []
+    has_begun: dict[str, threading.Event] = {}
     for name, command in ssh_commands(hosts, arguments).items():
         ours, theirs = os.pipe()
         process = subprocess.Popen(
@@ -108,31 +112,57 @@ def launch(
         )
         os.close(theirs)
         results = None if running else summary or sys.stdout  # only the first one's are shown
-        words = name, ours, results, print_line
+        has_begun[name] = threading.Event()
+        words = name, ours, results, print_line, has_begun[name]
         reader = threading.Thread(target=_copy_results, args=words, daemon=True)
         reader.start()
         readers.append(reader)
         running[name] = process
         send_line(process, token)
 
+    def connecting() -> list[str]:
+        return [k for k in running if running[k].poll() is None and not has_begun[k].is_set()]
+
     def stop(again: bool) -> None:
         for process in running.values():
             send_line(process, "stop")
+        if again:
+            for name in connecting():  # nothing reads that line there
+                running[name].kill()
 
-    code, _ = relay_output(running, print_line, stop, fatal=(MISUSED, SSH_FAILED))
+    with reminding(lambda: _describe_wait(connecting()), print_line):
+        code, _ = relay_output(running, print_line, stop, fatal=(MISUSED, SSH_FAILED))
     for reader in readers:
         reader.join(RESULTS_S)
+    if any(process.returncode < 0 for process in running.values()):  # ended by a signal
+        return max(code, FAILED)
     return code
 
 
+def _describe_wait(connecting: Sequence[str]) -> str:
+    """Name the hosts at which decent has yet to start. The others print their progress."""
+    if not connecting:
+        return ""
+    hosts = [name.rpartition(":")[0] for name in connecting]
+    return (
+        f"waiting for ssh to start decent at {', '.join(hosts)}. Check that `ssh {hosts[0]} true` "
+        "returns, or stop by pressing Ctrl-C twice"
+    )
+
+
 def _copy_results(
-    host: str, source: int, results: IO[str] | None, print_line: Callable[[str], None]
+    host: str,
+    source: int,
+    results: IO[str] | None,
+    print_line: Callable[[str], None],
+    has_begun: threading.Event,
 ) -> None:
     """Copy a remote worker's stdout from the descriptor `source` to `results`, if that is given.
     Earlier output, from the login shell, goes to `print_line`."""
     with open(source, encoding="utf-8", errors="replace") as lines:
         for line in lines:
             if line.strip() == BEGINNING:
+                has_begun.set()
                 break
             print_line(f"{host} │ {line.rstrip()}")
         for line in lines:
@@ -177,10 +207,16 @@ def send_line(process: subprocess.Popen[str], text: str) -> None:
 
 def host_address(host: str) -> str:
     """Return the address of a host, whose name may be an alias in the user's ssh configuration."""
+    command = [*_ssh_client(), "-G", host]
     try:
         told = subprocess.run(
-            [*_ssh_client(), "-G", host], capture_output=True, text=True, check=True
+            command, capture_output=True, text=True, check=True, timeout=CONFIGURATION_S
         )
+    except subprocess.TimeoutExpired:
+        raise ConfigError(
+            f"ssh -G {host} has not answered in {CONFIGURATION_S:g} s",
+            remedy="check the lines with Match or CanonicalizeHostname in your ssh configuration",
+        ) from None
     except FileNotFoundError:
         raise ConfigError(
             "--hosts needs an ssh client, and none was found", remedy="install OpenSSH"

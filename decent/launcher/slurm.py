@@ -16,6 +16,9 @@ from typing import NoReturn
 from decent.errors import ConfigError
 from decent.system import require_linux
 
+ANSWER_S = 20.0
+"""time limit of `scontrol`"""
+
 
 def srun_command(
     workers: int, threads: int, gpus: int, arguments: Sequence[str], in_job: bool = False
@@ -62,8 +65,10 @@ def first_node(environment: Mapping[str, str]) -> str | None:
     with suppress(OSError):
         socket.getaddrinfo(name, None)
         return name
-    with suppress(OSError):  # DNS does not know the name, but Slurm may know its address
-        node = subprocess.run(["scontrol", "show", "node", name], capture_output=True, text=True)
+    # DNS does not know the name, but Slurm may know its address.
+    with suppress(OSError, subprocess.TimeoutExpired):
+        command = ["scontrol", "show", "node", name]
+        node = subprocess.run(command, capture_output=True, text=True, timeout=ANSWER_S)
         found = re.search(r"\bNodeAddr=(\S+)", node.stdout)
         if found:
             return found[1]

@@ -34,6 +34,8 @@ from decent.transport.zeromq import ZeroMQ
 
 CHECKPOINTS = 3
 """checkpoints of a worker that exist at the same time, with the one being written"""
+ANSWER_S = 45.0
+"""time limit of the process that reads shared memory"""
 READ_MEMORY = """
 import sys
 from decent.system.memory import machine_id, map_memory
@@ -222,7 +224,13 @@ def _check_shared_memory() -> MachineFinding:
         return MachineFinding("shared memory", found, remedy, True)
     arguments = [str(location.pid), str(location.fd), "1"] if location else []
     command = [sys.executable, "-c", READ_MEMORY, *arguments]
-    if subprocess.run(command, capture_output=True).returncode == 0:
+    try:
+        done = subprocess.run(command, capture_output=True, timeout=ANSWER_S)
+    except subprocess.TimeoutExpired:
+        found = f"not checked: a new Python process has not answered in {ANSWER_S:g} s"
+        remedy = "check whether this machine or its file system is overloaded"
+        return MachineFinding("shared memory", found, remedy)
+    if done.returncode == 0:
         return MachineFinding("shared memory", "workers on this machine can use it")
     found = "a process cannot read the memory of another one"
     remedy = (

@@ -7,12 +7,14 @@ import threading
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
 from decent.errors import ConfigError, DecentError, InputError, RuntimeFault, describe_exception
+from decent.files.reminders import reminding
 from decent.sweep.trials import Trial
 from decent.system import fork_server, signals
 from decent.system.channel import wait
@@ -22,9 +24,13 @@ Job = Callable[[Trial, Path], None]
 
 
 class Pool:
-    """Up to `size` processes, which work in the folder `home` and write to the folder `out`."""
+    """Up to `size` processes, which work in the folder `home` and write to the folder `out`.
 
-    def __init__(self, size: int, home: Path, out: Path) -> None:
+    `tell` shows which runs are awaited, if none ends for long.
+    """
+
+    def __init__(self, size: int, home: Path, out: Path, tell: Callable[[str], None]) -> None:
+        self._tell = tell
         self._size = size
         self._home = home
         self._out = out.resolve()
@@ -46,7 +52,8 @@ class Pool:
                     busy[child] = waiting.pop(0)
                     with suppress(OSError):  # its end is noticed below
                         child.pipe.send((job, busy[child]))
-            ready = wait([end for child in busy for end in (child.pipe, child.sentinel)])
+            with reminding(partial(_describe_wait, [*busy.values()]), self._tell):
+                ready = wait([end for child in busy for end in (child.pipe, child.sentinel)])
             for child in [each for each in busy if each.pipe in ready or each.sentinel in ready]:
                 trial = busy.pop(child)
                 _raise_if_failed(child, trial)
@@ -58,6 +65,14 @@ class Pool:
             child.kill()
             child.join()
             child.pipe.close()
+
+
+def _describe_wait(trials: list[Trial]) -> str:
+    more = f" and {len(trials) - 1} more" if len(trials) > 1 else ""
+    return (
+        f"waiting for the run {trials[0]}{more}. Ctrl-C stops the sweep, and the same command "
+        "continues it"
+    )
 
 
 def _raise_if_failed(child: Child, trial: Trial) -> None:

@@ -33,7 +33,7 @@ class SweepRun:
         self._sweep = sweep
         self._out = out
         self._tell = tell
-        self._pool = Pool(jobs, sweep.home, out)
+        self._pool = Pool(jobs, sweep.home, out, tell)
         self._metric = sweep.tune.metric
         self._notices: set[str] = set()
 

@@ -1,6 +1,6 @@
 """Say what a worker waits for, in its log and in the launcher's display.
 
-A wait either has a time limit, or a `Reminder`. docs/waits.md lists them all.
+A wait either has a time limit, or is explained every REMIND_S. docs/waits.md lists them all.
 """
 
 from __future__ import annotations
@@ -11,10 +11,9 @@ from contextlib import suppress
 
 from decent.errors import RuntimeFault
 from decent.files.records import Status
+from decent.files.reminders import REMIND_S
 from decent.files.worker_log import say
 
-REMIND_S = 30.0
-"""after this time a wait is explained, and again each time that it has passed"""
 STALLED_S = 30.0
 STALLED_STEPS = 3
 """A peer has stalled if it makes no step in this time, plus that of so many steps."""
