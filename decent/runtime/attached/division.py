@@ -24,7 +24,7 @@ from decent.runtime.attached.main_process import first_local_worker
 from decent.runtime.attached.meetings import CREDIT_S, CREDIT_SHARE
 from decent.runtime.attached.model import ScriptModel
 from decent.runtime.attached.random_numbers import GENERATORS
-from decent.runtime.shared import patching
+from decent.runtime.shared import moved_classes, patching
 from decent.runtime.shared.waiting import Reminder, Stalls, name_workers
 from decent.worker.parts.chooser import PartChooser
 from decent.worker.parts.positions import PeerProgress, expected_step_s
@@ -143,6 +143,7 @@ class StepDivision:
         )
         if because or world.config.work.batches == "whole":
             return choice.whole_batches(because or 'work.batches is "whole"')
+        moved_classes.check()  # lazy libraries load their classes after their import
         if patching.missing:
             return choice.whole_batches(patching.missing[0])
         if world.config.apart and world.n > 1:

@@ -24,6 +24,7 @@ from decent.runtime.attached import hooks, main_process
 from decent.runtime.attached.files import OwnFiles
 from decent.runtime.attached.script import ScriptObserver
 from decent.runtime.process.written_files import log_written_files
+from decent.runtime.shared import moved_classes
 from decent.runtime.shared.imports import after_import
 from decent.runtime.shared.patching import noting_missing_names
 from decent.runtime.shared.processes import FAILED
@@ -98,6 +99,7 @@ def attach(world: World) -> ScriptObserver | None:
     world.on_own_gossip.append(script.on_own_gossip)
     hooks.install_hooks(script)
     after_import(FRAMEWORKS, partial(_attach_to_framework, script))
+    moved_classes.check_after_imports()
     if not main_process.is_main() or world.span is not None:
         hidden = RunFolder(world.folder).worker(world.me).hidden
         script.files.begin(world.folder, hidden, main_process.is_main())

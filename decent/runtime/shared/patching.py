@@ -30,7 +30,8 @@ def describe_library(module: str) -> str:
     return f"{library} {version or '(unknown version)'}"
 
 
-def _note_missing(module: str, name: str) -> None:
+def note_missing(module: str, name: str) -> None:
+    """Say once that the library of `module` lacks `name`, and add that to `missing`."""
     text = f"{describe_library(module)} lacks {name}"
     if text not in missing:
         missing.append(text)
@@ -43,7 +44,7 @@ def noting_missing_names(module: str) -> Iterator[None]:
     try:
         yield
     except (AttributeError, ImportError) as error:
-        _note_missing(module, f"a name that decent needs ({error})")
+        note_missing(module, f"a name that decent needs ({error})")
 
 
 def replace_attribute(
@@ -54,7 +55,7 @@ def replace_attribute(
         setattr(owner, name, make_replacement(getattr(owner, name)))
     else:
         module = owner.__module__ if isinstance(owner, type) else owner.__name__
-        _note_missing(module, f"{owner.__name__}.{name}")
+        note_missing(module, f"{owner.__name__}.{name}")
 
 
 def _wrap(original: Any, replacement: Callable[..., Any]) -> Callable[..., Any]:
@@ -79,7 +80,7 @@ def patched_method(
     The object's class may be the script's own, so the caller names the `library` of the method.
     """
     if not hasattr(owner, name):
-        _note_missing(library, f"{type(owner).__name__}.{name}")
+        note_missing(library, f"{type(owner).__name__}.{name}")
         yield
         return
     own = vars(owner).get(name)
