@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import os
 import shutil
 import subprocess
-import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import chdir, contextmanager
@@ -21,9 +21,8 @@ from safetensors.torch import load_file
 from attached.alone import run_in_fork
 
 TOY = Path(__file__).with_name("toy.py")
-SEEDS = 8
-SOLVED = 0.01
-"""Smaller differences between losses do not count. An untrained model has about 4."""
+MARGIN = 0.1
+"""for the root of the mean squared error, which is about 2 for an untrained model."""
 
 
 class Work:
@@ -56,26 +55,23 @@ class Work:
 class Comparison:
     """A `script` in a `project`, with a folder for its run alone and one for that with workers.
 
-    If it `needs_new_python`, as for a `sitecustomize`, each run alone has to import torch again.
+    If it needs a new `python`, as for a `sitecustomize`, each run alone has to import torch again.
     """
 
-    def __init__(self, project: Project, script: str, needs_new_python: bool = False) -> None:
+    def __init__(self, project: Project, script: str, python: Path | str | None = None) -> None:
         self.project = project
         self.alone = Work(project.folder / "alone")
         self.together = Work(project.folder / "together")
         self._script = script
-        self._needs_new_python = needs_new_python
+        self._python = python
         shutil.copy(TOY, project.folder)
 
     def run_alone(self) -> None:
-        self._run(self.alone, self._script)
-
-    def _run(self, work: Work, script: str) -> None:
-        file = self.project.write(script)
-        with work.entered():
+        file = self.project.write(self._script)
+        with self.alone.entered():
             variables = os.environ | {"WITHOUT_PAUSES": "1"}
-            if self._needs_new_python:
-                subprocess.run([sys.executable, file], env=variables, check=True)
+            if self._python is not None:
+                subprocess.run([self._python, file], env=variables, check=True)
             else:
                 run_in_fork(file, variables)
 
@@ -107,14 +103,12 @@ class Comparison:
         self.check_loss()
 
     def check_loss(self) -> None:
-        """Check that the loss exceeds that of the worst seed alone by less than their range."""
-        worst = max(self.together.noted("loss"))
-        losses = self.alone.noted("loss")
-        while not worst < max(losses) + (max(losses) - min(losses)) + SOLVED:
-            assert len(losses) < SEEDS, f"the loss is {worst}, and alone {losses}"
-            work = Work(self.project.folder / f"seed-{len(losses)}")
-            self._run(work, self._script.replace("_seed(0)", f"_seed({len(losses)})"))
-            losses += work.noted("loss")
+        """Check that no worker's error exceeds that of the one run alone by `MARGIN`."""
+        together = max(self.together.noted("loss"), key=lambda loss: (math.isnan(loss), loss))
+        alone = max(self.alone.noted("loss"))
+        excess = math.sqrt(together) - math.sqrt(alone)
+        print(f"excess error: {excess:+.3f}")
+        assert excess < MARGIN, f"the loss is {together}, and alone {alone}"
 
     def check_divided(self, workers: int) -> None:
         """Check that the workers have read what the script reads alone, each its part."""

@@ -120,7 +120,7 @@ def test_an_unchanged_script_does_the_job_that_it_does_alone(
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", str(strict))
     script = Habits().script().replace("toy.Sums()", 'toy.Sums().to("strict")')
-    both = Comparison(project, script, needs_new_python=True)
+    both = Comparison(project, script, python=sys.executable)
     both.run_alone()
     with both.together.entered():
         words = "launch", "-n", "2", "-o", project.run.folder, project.write(script)
