@@ -15,8 +15,10 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from suite import changes
+from suite import changes, selection
+from suite.loaded import ELSEWHERE, LoadedModules
 from suite.parts import CORE, LOWEST, PARTS, SEPARATE, TESTS, WINE, Part
+from suite.passes import Pass, record_pass
 
 ROOT = TESTS.parent
 PROCESSES = os.environ.get("JOBS") or str(min(4, 1 + (os.cpu_count() or 1)))
@@ -36,17 +38,28 @@ def run(part: Part) -> Outcome:
     """Run a part. If it passes and skips nothing, record the files with which it began."""
     start_s = time.monotonic()
     digest = changes.digest_of(part, ROOT)
-    with tempfile.TemporaryDirectory() as folder:
+    modules = changes.module_digests(ROOT)
+    with tempfile.TemporaryDirectory() as folder, LoadedModules(ROOT / "decent") as watched:
         skips_file = Path(folder, "skips")
         skips_file.touch()
         passed = all(subprocess.call(each, cwd=ROOT) == 0 for each in commands(part, skips_file))
         skips = skips_file.read_text("utf-8").splitlines()
+    seconds = time.monotonic() - start_s
     # Other options, such as -k, may have left tests out.
     is_complete = {*os.environ.get("PYTEST_ADDOPTS", "").split()} <= {"--strict-skips"}
     has_usual_versions = "CONSTRAINTS" not in os.environ
     if passed and is_complete and has_usual_versions and not skips and part is not CORE:
-        changes.record_pass(part, digest, ROOT)
-    return Outcome(part, passed, time.monotonic() - start_s, skips)
+        files = watched.files
+        loaded = None if files is None else changes.by_folder(files, ROOT)
+        latest = Pass(
+            digest=digest,
+            date=time.strftime("%Y-%m-%d %H:%M", time.gmtime()),
+            minutes=round(seconds / 60, 1),
+            loaded_digest=changes.digest_of_loaded(loaded, modules),
+            loaded=loaded,
+        )
+        record_pass(part.name, latest, ROOT)
+    return Outcome(part, passed, seconds, skips)
 
 
 def commands(part: Part, skips_file: Path) -> list[list[str]]:
@@ -77,20 +90,16 @@ def print_outcomes(outcomes: list[Outcome]) -> None:
 
 def changed_parts() -> list[Part]:
     """Return the separate parts that CI has to run, and say why on stderr."""
-    changed = [part for part in SEPARATE if changes.has_changed(part, ROOT)]
-    for part in SEPARATE:
-        if part in changed:
-            why = f"runs: {changes.RECORD} has no pass with its present files"
-        else:
-            why = "does not run: it has passed with these files"
-        print(f"{part.name:<16} {why}", file=sys.stderr)
-    return changed
+    verdicts = selection.select(ROOT)
+    for part, verdict in verdicts.items():
+        print(f"{part.name:<16} {verdict.value}", file=sys.stderr)
+    return [part for part, verdict in verdicts.items() if verdict.runs]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("parts", nargs="*", help=f"all, or some of: {', '.join(PARTS)}")
-    parser.add_argument("--changed", action="store_true", help="print the parts that have changed")
+    parser.add_argument("--changed", action="store_true", help="print the parts that CI runs")
     parser.add_argument("--separate", action="store_true", help="print all parts but the core")
     parser.add_argument("--packages", action="store_true", help="print the packages that they need")
     options = parser.parse_args()
@@ -103,6 +112,8 @@ def main() -> int:
     if options.packages:
         print(*sorted({package for name in names for package in PARTS[name].packages}))
         return 0
+    for variable in ELSEWHERE:
+        os.environ.pop(variable, None)
     outcomes = []
     for name in names:
         print(f"== {name}", flush=True)

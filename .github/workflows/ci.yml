@@ -29,7 +29,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
-      - uses: mamba-org/setup-micromamba@v2 # for the part `wine`
+      - uses: mamba-org/setup-micromamba@v2 # for the parts `wine` and `python314`
       - run: git config --global --add safe.directory "$PWD"
       - run: .ci/run
 

@@ -1,8 +1,4 @@
-"""Which parts have changed since they last passed.
-
-A fresh clone has no commit to compare with. So tests/passed.json records, for each part, a digest
-of the files with which it passed.
-"""
+"""The files on which a part of the tests depends, and their digests."""
 
 from __future__ import annotations
 
@@ -10,20 +6,19 @@ import ast
 import hashlib
 import json
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 from pathlib import Path
 
 from suite.parts import ENGINE, Part, parts_in
 
-RECORD = "tests/passed.json"
 VERSIONS = ("pyproject.toml", "constraints.txt")
 
 
 def files_of(part: Part, root: Path) -> set[Path]:
     """Return the tests of `part`, their helpers, its sources, and what all these import directly.
 
-    What those modules import in turn is left to the tests of the core.
+    What those modules import in turn is observed when the part runs (see `suite.loaded`).
     """
     own = _with_helpers(_tests_of(part, root), root)
     for pattern in part.sources:
@@ -44,20 +39,29 @@ def digest_of(part: Part, root: Path) -> str:
     return digest.hexdigest()[:16]
 
 
-def has_changed(part: Part, root: Path) -> bool:
-    """Return whether `part` has yet to pass with its present files."""
-    return _read_record(root).get(part.name) != digest_of(part, root)
+def module_digests(root: Path) -> dict[str, bytes]:
+    """Return a digest of each module of decent, by its path below `root`."""
+    files = {file.relative_to(root).as_posix(): file for file in root.glob("decent/**/*.py")}
+    return {name: hashlib.sha256(file.read_bytes()).digest() for name, file in files.items()}
 
 
-def record_pass(part: Part, digest: str, root: Path) -> None:
-    """Record that `part` has passed with the files that have this digest."""
-    record = _read_record(root) | {part.name: digest}
-    (root / RECORD).write_text(json.dumps(record, indent=2, sort_keys=True) + "\n")
+def by_folder(modules: Iterable[Path], root: Path) -> dict[str, str]:
+    """Return the files of `modules` in the short form of `Pass.loaded`."""
+    names: dict[str, list[str]] = {}
+    for file in sorted(modules):
+        names.setdefault(file.parent.relative_to(root).as_posix(), []).append(file.stem)
+    return {folder: " ".join(each) for folder, each in names.items()}
 
 
-def _read_record(root: Path) -> dict[str, str]:
-    file = root / RECORD
-    return json.loads(file.read_text()) if file.exists() else {}
+def digest_of_loaded(loaded: Mapping[str, str] | None, modules: Mapping[str, bytes]) -> str:
+    """Return a digest of the `loaded` ones among `module_digests`; of all if they are not known."""
+    names = [*modules]
+    if loaded is not None:
+        names = [f"{folder}/{each}.py" for folder in loaded for each in loaded[folder].split()]
+    digest = hashlib.sha256()
+    for name in sorted(names):
+        digest.update(name.encode() + modules.get(name, b""))
+    return digest.hexdigest()[:16]
 
 
 def _content(file: Path) -> bytes:

@@ -14,7 +14,14 @@ TESTS = Path(__file__).parents[1]
 REAL_RUNS_OF_THE_CORE = "real/*"
 ENGINE = ("decent/worker", "decent/runtime")
 """Nearly every part uses these folders, and the core tests them from all sides. A part that only
-imports them does not run again when they change, so that CI stays short."""
+imports them runs again after a change only if CI has time for it (see `suite.selection`)."""
+ATTACHING = (
+    "decent/runtime/attached",
+    "decent/runtime/process/attaching.py",
+    "decent/runtime/shared/imports.py",
+    "decent/runtime/shared/patching.py",
+)
+"""what lets an unchanged script take part in a run"""
 MARKED_AS_A_WHOLE = re.compile(r"^pytestmark = (\[[^]]*)?pytest\.mark\.real\b", re.MULTILINE)
 
 
@@ -143,7 +150,7 @@ SEPARATE = (
         ),
         sources=(
             "decent/integrations",
-            "decent/runtime/attached",
+            *ATTACHING,
             "decent/tasks/finetune",
             "decent/merge_files",
             "examples",
@@ -186,15 +193,26 @@ SEPARATE = (
             "launcher/test_hosts.py",
             "launcher/test_port_mapping.py",
         ),
-        sources=("decent/launcher/friends", "decent/launcher/hosts.py", "decent/transport"),
+        sources=(
+            "decent/launcher/friends",
+            "decent/launcher/hosts.py",
+            "decent/launcher/machine",
+            "decent/transport",
+        ),
         packages=(*NETWORKS, "openssh-server"),
         only_real=True,
     ),
     Part("manual", tests=("test_manual.py",), sources=("README.md", "docs/*.md"), only_real=True),
     Part(
+        "python314",
+        tests=("attached/test_python_314.py",),
+        sources=(*ATTACHING, "decent/runtime/process", "decent/files/hidden.py"),
+        all_real=True,
+    ),
+    Part(
         "scripts",
         tests=("attached/*",),
-        sources=("decent/runtime/attached", "decent/worker/parts"),
+        sources=(*ATTACHING, "decent/worker/parts"),
         only_real=True,
     ),
     Part("launcher", tests=("launcher/*",), sources=("decent/launcher",), only_real=True),
