@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cProfile
 import re
 from pathlib import Path
 
@@ -62,6 +63,19 @@ def test_codes_have_the_effect_that_they_have_in_a_terminal(
         screen.feed(output[start : start + size])
         lines += screen.take_finished_lines()
     assert "\n".join(each.plain.rstrip() for each in lines + screen.open_lines) == expected
+
+
+@pytest.mark.parametrize("turn", ["\x1b[32m.\x1b[0m|\b", "\x1b[32m.\x1b[0m|\x1b[D\x1b[K"])
+def test_the_work_for_a_spinner_grows_with_its_length(turn: str) -> None:
+    calls = []
+    for turns in (100, 400):
+        screen = Screen()
+        with cProfile.Profile() as profile:
+            screen.feed(turn * turns)
+            [line] = screen.open_lines
+        calls.append(sum(each.callcount for each in profile.getstats()))
+        assert line.markup.rstrip("|") == f"[color(2)]{'.' * turns}[/color(2)]"
+    assert calls[1] < 5 * calls[0]
 
 
 def watch(command: str, folder: Path) -> tuple[str, str]:

@@ -7,9 +7,11 @@ back. Other codes are dropped.
 from __future__ import annotations
 
 import re
+from itertools import groupby
 
 from rich.ansi import AnsiDecoder
-from rich.text import Text
+from rich.style import StyleType
+from rich.text import Span, Text
 
 CONTROL = re.compile(r"([\n\r\b]|\x1b\[[0-?]*[@-ln-~])")
 UNFINISHED_CODE = re.compile(r"\x1b(\[[0-?]*)?\Z")
@@ -18,11 +20,44 @@ TALLEST = 8
 """the most lines that a program is expected to draw again"""
 
 
+class _Line:
+    """The characters of a line, each with its style. A change takes no longer in a long line."""
+
+    def __init__(self) -> None:
+        self._characters: list[str] = []
+        self._styles: list[StyleType] = []
+
+    def write(self, column: int, text: Text) -> None:
+        """Overwrite the line from `column` on. The spans of `text` must not overlap."""
+        gap = column - len(self._characters)
+        self._characters += [" "] * gap
+        self._styles += [""] * gap
+        styles: list[StyleType] = [""] * len(text)
+        for start, end, style in text.spans:
+            styles[start:end] = [style] * (end - start)
+        self._characters[column : column + len(text)] = text.plain
+        self._styles[column : column + len(text)] = styles
+
+    def erase_from(self, column: int) -> None:
+        del self._characters[column:]
+        del self._styles[column:]
+
+    def to_text(self) -> Text:
+        spans = []
+        start = 0
+        for style, run in groupby(self._styles):
+            end = start + len([*run])
+            if style:
+                spans.append(Span(start, end, style))
+            start = end
+        return Text("".join(self._characters), spans=spans)
+
+
 class Screen:
     """The lines of a program's output that it may still change, and its cursor."""
 
     def __init__(self) -> None:
-        self._lines = [Text()]
+        self._lines = [_Line()]
         self._row = 0
         self._column = 0
         self._is_cursor_hidden = False
@@ -47,7 +82,7 @@ class Screen:
     @property
     def open_lines(self) -> list[Text]:
         """The lines that were not taken yet, up to the last one with any text."""
-        lines = [*self._lines]
+        lines = [each.to_text() for each in self._lines]
         while lines and not lines[-1].plain.strip():
             lines.pop()
         return lines
@@ -61,20 +96,14 @@ class Screen:
         if self._drawn_from is not None:
             count = max(min(self._drawn_from, count), count - TALLEST)
             self._drawn_from = 0
-        finished = self._lines[:count]
+        finished = [each.to_text() for each in self._lines[:count]]
         del self._lines[:count]
         self._row -= count
         return finished
 
     def _write(self, text: Text) -> None:
-        line = self._lines[self._row]
-        line.pad_right(max(0, self._column - len(line)))
-        end = self._column + len(text)
-        if self._column == len(line):
-            line.append_text(text)
-        else:
-            self._lines[self._row] = Text.assemble(line[: self._column], text, line[end:])
-        self._column = end
+        self._lines[self._row].write(self._column, text)
+        self._column += len(text)
 
     def _apply_control(self, code: str) -> None:
         digits = code[2:-1]
@@ -95,14 +124,14 @@ class Screen:
             case "F":
                 self._move_to(self._row - max(1, number), 0)
             case "K":
-                self._lines[self._row] = self._lines[self._row][: 0 if number else self._column]
+                self._lines[self._row].erase_from(0 if number else self._column)
         if code in ("\r", HIDE_CURSOR) and self._drawn_from is None:
             self._drawn_from = self._row
         if code in (HIDE_CURSOR, SHOW_CURSOR):
             self._is_cursor_hidden = code == HIDE_CURSOR
 
     def _move_to(self, row: int, column: int) -> None:
-        self._lines += [Text() for _ in range(len(self._lines), row + 1)]
-        self._lines[:0] = [Text() for _ in range(row, 0)]  # in place of lines that were taken
+        self._lines += [_Line() for _ in range(len(self._lines), row + 1)]
+        self._lines[:0] = [_Line() for _ in range(row, 0)]  # in place of lines that were taken
         self._row = max(0, row)
         self._column = max(0, column)
