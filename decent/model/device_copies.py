@@ -51,7 +51,8 @@ class NoCopies:
 
 def has_streams(device: torch.device) -> bool:
     """Return whether `device` is an accelerator that can copy while it computes."""
-    return device.type != "cpu" and hasattr(torch.get_device_module(device), "Stream")
+    # A class `Stream` of these two does not work like that of CUDA, which other devices follow.
+    return device.type not in ("cpu", "mps") and hasattr(torch.get_device_module(device), "Stream")
 
 
 def free_bytes(device: torch.device) -> int:

@@ -37,7 +37,8 @@ def python(strict: Path, tmp_path: Path, request: pytest.FixtureRequest) -> Pyth
 
     The device lacks float64, unless the test's parameter says otherwise.
     """
-    variables = {"PYTHONPATH": str(strict), "USE_HUB_KERNELS": "0"}
+    path = os.pathsep.join(filter(None, [str(strict), os.environ.get("PYTHONPATH")]))
+    variables = {"PYTHONPATH": path, "USE_HUB_KERNELS": "0"}
     if getattr(request, "param", None) != "with float64":
         variables["STRICT_WITHOUT_FLOAT64"] = "1"
 
@@ -106,6 +107,57 @@ def test_a_script_with_batch_norm_and_the_check(python: Python, tmp_path: Path) 
     for me in range(2):
         own = load_file(tmp_path / f"{me}.safetensors")
         assert [name for name in merged if not own[name].allclose(merged[name])] == []
+
+
+WITHOUT_STREAMS = """
+import time, torch
+from torch.overrides import TorchFunctionMode
+from decent.model.device_copies import has_streams
+from decent.model.inventory import inspect_model
+from decent.model.vector import to_vector
+from decent.runtime.shared.earlier_values import MIXED
+from decent.runtime.shared.shared_state import SharedState
+from decent.runtime.training_process.model_sync import ModelSync
+
+class Bus(TorchFunctionMode):
+    copies = []
+    def __torch_function__(self, function, types, arguments=(), options=None):
+        result = function(*arguments, **(options or {}))
+        tensors = [each for each in (*arguments, result) if isinstance(each, torch.Tensor)]
+        if len({each.device for each in tensors}) > 1:
+            self.copies.append(function.__name__)
+            time.sleep(0.5)
+        return result
+
+def step():
+    Bus.copies.clear()
+    shared.wanted[:] = shared.steps + 1
+    with Bus():
+        sync.step()
+    shared.steps += 1
+    return Bus.copies
+
+model = torch.nn.ParameterList(torch.full([2, 2], float(k)) for k in range(224)).to("strict")
+shared = SharedState(1, 896, "float32", chunk=100)
+sync = ModelSync(inspect_model(model), shared)
+expected = shared.state[0] + 1
+for chunk in range(9):
+    shared.earlier.before_change(chunk, MIXED)
+shared.state[0] += 1
+assert step() == ["cpu", "to"]
+assert (to_vector(model) == expected).all()
+assert [step() for _ in range(3)][-1] == [], "the wait for copies counts"
+with Bus():
+    sync.sync()
+assert Bus.copies == ["cpu"], "nothing has changed the model"
+
+torch.mps.Stream = torch.strict.Stream
+assert has_streams(torch.device("strict")) and not has_streams(torch.device("mps"))
+"""
+
+
+def test_a_device_without_streams_copies_many_parameters_at_once(python: Python) -> None:
+    python(WITHOUT_STREAMS)
 
 
 def test_identical_gradients_leave_the_rate_as_it_is(strict: Path, tmp_path: Path) -> None:

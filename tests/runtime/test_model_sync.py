@@ -189,7 +189,7 @@ def test_synchronising_takes_a_small_share_of_the_time(
     sync = ModelSync(inspect_model(net()), shared)
     count = 0
 
-    def synchronise(part: slice, action: object) -> None:
+    def synchronise(part: slice, action: object, writes: bool) -> None:
         nonlocal count
         clock["work"] += took_s
         count += 1

@@ -37,7 +37,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from itertools import accumulate
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -54,6 +54,8 @@ from decent.worker.continuous import dense
 Vector = np.ndarray[Any, Any]
 BLOCK = 1 << 15
 """values that are synchronised at once, so that they stay in the processor's cache"""
+GROUP = 1 << 22
+"""values of several parameters that are copied from a device at once"""
 COMPILED_FROM = 1 << 24
 """values from which on a compiled loop repays the time and memory that it takes to load"""
 MAX_SHARE = 0.02
@@ -92,6 +94,37 @@ def access_tensors(tensors: Sequence[Tensor], action: int, values: Tensor | None
     for tensor, part in zip(tensors, torch.split(new, sizes), strict=True):
         tensor.copy_(part.view(tensor.shape))
     return new
+
+
+class Piece(NamedTuple):
+    """The values `within` a parameter. `flat` is a view of its `data`, or a copy if it has none."""
+
+    data: Tensor
+    flat: Tensor
+    within: slice
+
+    @property
+    def is_view(self) -> bool:
+        return self.flat.data_ptr() == self.data.data_ptr()
+
+    @property
+    def is_direct(self) -> bool:
+        """True if the processor can change the values where they are."""
+        return self.data.is_cpu and self.is_view
+
+    def can_follow(self, other: Piece) -> bool:
+        """Return whether both are copied, and can be joined for that."""
+        is_alike = (self.data.device, self.data.dtype) == (other.data.device, other.data.dtype)
+        return is_alike and not (self.is_direct or other.is_direct)
+
+
+def _write_back(pieces: Sequence[Piece], values: Tensor) -> None:
+    sizes = [each.within.stop - each.within.start for each in pieces]
+    on_device = values.to(pieces[0].data.device)
+    for piece, own in zip(pieces, torch.split(on_device, sizes), strict=True):
+        piece.flat[piece.within] = own
+        if not piece.is_view:
+            piece.data.copy_(piece.flat.view(piece.data.shape))
 
 
 class ModelSync:
@@ -357,7 +390,12 @@ class ModelSync:
 
         Without `take_over`, the communicator's changes wait for a later call.
         """
-        start_s = time.thread_time()
+        on_device = next((each for each in self._ordered if not each.is_cpu), None)
+        clock = time.thread_time
+        if on_device is not None and not on_device.is_meta:
+            on_device.new_zeros(()).item()  # waits for the step, whose time is not ours
+            clock = time.perf_counter  # waiting for copies takes no processor time
+        start_s = clock()
         shared = self._shared
         for number, parameter in enumerate(self._ordered):
             self._check_type(number, parameter)
@@ -382,39 +420,58 @@ class ModelSync:
                         self._synchronise_chunks(chosen & wanted, partial(apply, copies_back=True))
                         self._synchronise_chunks(chosen & ~wanted, apply)
                 shared.changed[taken] = 0
-                self._synchronise_chunks(wanted & ~both_ways, self._copy_to_vector)
+                self._synchronise_chunks(wanted & ~both_ways, self._copy_to_vector, only_reads=True)
             else:
-                self._synchronise_chunks(wanted & listed, self._copy_keeping_sparse_changes)
-                self._synchronise_chunks(
-                    wanted & changed & ~listed, self._copy_keeping_dense_changes
-                )
-                self._synchronise_chunks(wanted & ~changed, self._copy_to_vector)
+                for chosen, copy in (
+                    (listed, self._copy_keeping_sparse_changes),
+                    (changed & ~listed, self._copy_keeping_dense_changes),
+                    (~changed, self._copy_to_vector),
+                ):
+                    self._synchronise_chunks(wanted & chosen, copy, only_reads=True)
             shared.written[copied & self._written] = 1
             self._written[copied] = False
         if not self._every_step:
             shared.copied[wanted] = steps
-        took_s = time.thread_time() - start_s
+        took_s = clock() - start_s
         if took_s > SHORT_S:
             now_s = time.perf_counter()
             self._next_s = max(self._next_s, now_s - SAVED_S) + took_s / self.max_share
             self._next_drift_s = now_s + took_s / DRIFT_SHARE
 
-    def _synchronise_chunks(self, chosen: Vector, action: Action) -> None:
+    def _synchronise_chunks(self, chosen: Vector, action: Action, only_reads: bool = False) -> None:
+        """Call `action` for the `chosen` chunks. If it `only_reads` v, that is not copied back."""
+        writes = self._rounds or not only_reads
         for first, end in _true_ranges(chosen):
-            self._synchronise_part(self._shared.slice_of_chunks(first, end), action)
+            self._synchronise_part(self._shared.slice_of_chunks(first, end), action, writes)
 
-    def _synchronise_part(self, part: slice, action: Action) -> None:
-        """Call `action` for each parameter's overlap with the slice `part` of the vector."""
-        number = bisect_right(self._starts, part.start) - 1
-        while number < len(self._ordered) and self._starts[number] < part.stop:
+    def _synchronise_part(self, part: slice, action: Action, writes: bool) -> None:
+        for own, pieces in self._groups_in(part):
+            if pieces[0].is_direct:
+                action(own, pieces[0].flat[pieces[0].within])
+                continue
+            values = torch.cat([each.flat[each.within] for each in pieces]).cpu()
+            action(own, values)
+            if writes:
+                _write_back(pieces, values)
+
+    def _groups_in(self, part: slice) -> Iterator[tuple[slice, list[Piece]]]:
+        """Cut a slice of the vector into groups of parameters that can be copied at once."""
+        pieces: list[Piece] = []
+        first = part.start
+        for number in range(bisect_right(self._starts, part.start) - 1, len(self._ordered)):
             start = self._starts[number]
+            if start >= part.stop:
+                break
+            data = self._ordered[number].data
             own = slice(max(part.start, start), min(part.stop, self._starts[number + 1]))
-            parameter = self._ordered[number]
-            values = parameter.data.reshape(-1).cpu()
-            action(own, values[own.start - start : own.stop - start])
-            if values.data_ptr() != parameter.data_ptr():
-                parameter.data.copy_(values.view(parameter.shape))
-            number += 1
+            piece = Piece(data, data.reshape(-1), slice(own.start - start, own.stop - start))
+            if pieces and (own.stop - first > GROUP or not piece.can_follow(pieces[-1])):
+                yield slice(first, own.start), pieces
+                pieces = []
+                first = own.start
+            pieces.append(piece)
+        if pieces:
+            yield slice(first, min(part.stop, self._starts[-1])), pieces
 
     def _vector_and_base(self, part: slice) -> tuple[Tensor, Tensor]:
         """Return a slice of the shared vector (x), and of its values at the last sync (b).
