@@ -92,6 +92,8 @@ class World:
     """of such a script's parts, as earlier processes of this worker have found them"""
     shared_devices: set[str] = field(default_factory=set)
     """the types of device of which this worker would have more if it were alone"""
+    warnings: list[str] = field(default_factory=list)
+    """for the summary, from before such a script's training"""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "n", self.n or self.config.workers or 1)

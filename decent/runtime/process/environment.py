@@ -28,6 +28,10 @@ from decent.system import cards
 
 LIBRARIES = ("accelerate", "lightning", "lightning_fabric", "pytorch_lightning")
 RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
+OTHER_GPU = (
+    "the script sets {name}={value}, so worker {worker} may share a GPU with another worker. "
+    "Remove that setting from the script, and set the variable for the command"
+)
 
 
 def set_environment(world: World, is_attached: bool = False) -> None:
@@ -43,11 +47,31 @@ def set_environment(world: World, is_attached: bool = False) -> None:
         world.shared_devices.update({"cuda", "mps", "xpu"})
     if is_attached and show_own_gpu(here.index(world.me), len(here)):
         variables["LOCAL_RANK"] = "0"
+        if len(here) > 1 and "cuda" not in world.shared_devices:
+            _warn_of_other_gpu(world)
     if world.config.runtime.ranks and is_attached:
         _expose_ranks_on_demand(variables, world.asked_for_rank)
     elif world.config.runtime.ranks:
         os.environ.update(variables)
         sys.meta_path.insert(0, _ImportCallback(partial(_hide_ranks, variables)))
+
+
+def _warn_of_other_gpu(world: World) -> None:
+    """Warn if the script replaces this worker's GPU by one that another worker may have."""
+    own = cards.visible_gpus()
+    kind: Any = type(os.environ)
+
+    class Environment(kind):  # type: ignore[misc]
+        def __setitem__(self, name: str, value: str) -> None:
+            super().__setitem__(name, value)
+            if name not in (cards.VISIBLE, cards.VISIBLE_FOR_AMD) or "cuda" in world.shared_devices:
+                return
+            if cards.visible_gpus()[:1] not in (own, []):
+                world.shared_devices.add("cuda")
+                world.warnings.append(OTHER_GPU.format(name=name, value=value, worker=world.me))
+                say(world.warnings[-1])
+
+    os.environ.__class__ = Environment
 
 
 def _expose_ranks_on_demand(variables: Mapping[str, str], asked: list[str]) -> None:
