@@ -3,6 +3,7 @@
 The host only queues work, and waits for it when it reads a value.
 """
 
+import gc
 import json
 import os
 import sys
@@ -14,19 +15,24 @@ from torch.utils.data import DataLoader, TensorDataset
 ME = int(os.environ.get("RANK", 0))
 DEFAULTS = {"sample_s": 0.001, "fixed_s": 0, "new_s": 0, "room": 64, "batch": 64, "epochs": 10}
 DEFAULTS |= {"overflows": 0, "multiple": 1, "shrinks_at": 0, "tells_memory": 0, "pause_s": 0}
+DEFAULTS |= {"spills": 0, "retries": 0, "plain_error": 0}
 given = (each.split("=") for each in sys.argv[1:])
 card = DEFAULTS | {name: json.loads(f"[{values}]")[: ME + 1][-1] for name, values in given}
 done_s = 0.0
+reserved = 0
 shapes = set()
 read = torch.Tensor.item
 
 
 def queue_step(size, step):
-    global done_s
-    if size > card["room"] and step >= card["shrinks_at"]:
-        raise torch.OutOfMemoryError("CUDA out of memory")
+    global done_s, reserved
+    is_full = size > card["room"] and step >= card["shrinks_at"]
+    if is_full and not card["spills"]:
+        raise (RuntimeError if card["plain_error"] else torch.OutOfMemoryError)("out of memory")
+    reserved = max(reserved, size * 10**6)
     assert not size % card["multiple"], "an unfit size"
     took_s = card["fixed_s"] + card["sample_s"] * size + card["new_s"] * (size not in shapes)
+    took_s *= card["spills"] if is_full else 1
     shapes.add(size)
     done_s = max(done_s, time.monotonic()) + took_s
 
@@ -36,11 +42,23 @@ def wait_and_read(tensor):
     return read(tensor)
 
 
+def empty_cache():
+    global reserved
+    reserved = 0
+
+
+def free_and_total(device):
+    total = (card["room"] if step >= card["shrinks_at"] else 99) * 10**6 + 1
+    return max(0, total - reserved), total
+
+
 torch.Tensor.item = wait_and_read
 if card["tells_memory"]:
-    torch.cpu.mem_get_info = lambda _: (card["room"] * 10**6,) * 2
+    torch.cpu.mem_get_info = free_and_total
+    torch.cpu.empty_cache = empty_cache
+    torch.cpu.memory_reserved = lambda _: reserved
     torch.cpu.max_memory_allocated = lambda _: max(shapes) * 10**6
-    torch.cpu.memory_allocated = torch.cpu.memory_reserved = lambda _: 0
+    torch.cpu.memory_allocated = lambda _: 0
 
 torch.manual_seed(0)
 x = torch.randn(640, 4)
@@ -51,8 +69,13 @@ model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.02)
 scaler = torch.amp.GradScaler("cpu", enabled=card["overflows"] > 0)
 step = 0
-for _ in range(card["epochs"]):
-    for numbers, inputs, targets in loader:
+passes = []
+
+
+def train_epoch(loader):
+    global step
+    passes.append(iter(loader))  # as a progress bar may do, it keeps a pass that has failed
+    for numbers, inputs, targets in passes[-1]:
         queue_step(len(numbers), step)
         loss = (model(inputs) - targets).square().mean()
         optimizer.zero_grad()
@@ -62,6 +85,20 @@ for _ in range(card["epochs"]):
         note = {"step": step, "loss": loss.item(), "read": numbers.tolist(), "at_s": time.time()}
         print("NOTE", json.dumps(note))
         step += 1
-    time.sleep(card["pause_s"])
+
+
+epochs = 0
+while epochs < card["epochs"]:
+    try:
+        train_epoch(loader)
+    except RuntimeError:
+        if not card["retries"]:
+            raise
+        if card["plain_error"]:
+            gc.collect()
+        loader = DataLoader(data, loader.batch_size // 2, shuffle=True)
+    else:
+        epochs += 1
+        time.sleep(card["pause_s"])
 weights = model.state_dict()["weight"].tolist()
 print("NOTE", json.dumps({"saved": weights, "at_s": time.time()}))

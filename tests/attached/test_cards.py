@@ -99,6 +99,106 @@ def test_a_later_lack_of_memory_lowers_the_part(project: Project) -> None:
     assert sizes(small)[-1] == 16
 
 
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "room=20,64",
+        "room=64,20 batch=256",
+        "room=64,24 shrinks_at=12",
+        "room=64,24 shrinks_at=12 plain_error=1",
+    ],
+)
+def test_a_script_that_halves_its_batch_keeps_that_of_the_largest_card(
+    project: Project, arguments: str
+) -> None:
+    workers = launch(project, f"{arguments} retries=1 sample_s=0.003")
+    project.run.check_merged([0, 1])
+    assert project.run.summary["notices"] == []
+    assert workers[0][-1]["saved"] == workers[1][-1]["saved"]
+    assert [each[-2]["step"] for each in workers] == [99, 99]
+    last = [each[-2]["read"] for each in workers]
+    assert len({*last[0], *last[1]}) == 64
+    assert all(1 < len(each) < 64 for each in last)
+
+
+FINDS_BATCH = """
+import json, os, time, torch, transformers
+ME = int(os.environ["RANK"])
+
+class Model(torch.nn.Linear):
+    def forward(self, x, labels):
+        step = trainer.state.global_step
+        if ME and len(x) > 6 and step >= FULL_AT:
+            raise RuntimeError("CUDA out of memory.")
+        print("NOTE", json.dumps({"size": len(x), "step": step}))
+        is_alone = len(x) == 16 and step > 5
+        time.sleep(1 if is_alone else 0.01 * len(x))
+        return {"loss": (super().forward(x) - labels).square().mean()}
+
+rows = [{"x": torch.ones(1) * k / 64, "labels": torch.zeros(1)} for k in range(64)]
+args = transformers.TrainingArguments(
+    "out", max_steps=80, per_device_train_batch_size=16, auto_find_batch_size=True,
+    report_to=[], disable_tqdm=True, use_cpu=True, save_strategy="no",
+)
+trainer = transformers.Trainer(Model(1, 1), args, train_dataset=rows)
+trainer.train()
+"""
+
+
+@pytest.mark.parametrize("full_at", [0, 5])
+def test_a_trainer_that_finds_its_batch_size_takes_part(project: Project, full_at: int) -> None:
+    """Worker 0 is slow until worker 1 is back."""
+    script = FINDS_BATCH.replace("FULL_AT", str(full_at))
+    run = project.launch(script, 2)
+    run.check_merged([0, 1])
+    assert run.summary["notices"] == []
+    large, small = (notes_in(run.log(me))[-1] for me in (0, 1))
+    assert large["step"] == small["step"] == 79
+    assert large["size"] + small["size"] == 16
+
+
+def test_a_batch_that_all_scripts_halve_stays_halved(project: Project) -> None:
+    workers = train(project, "room=64 batch=256 retries=1 epochs=2")
+    assert covered(workers) == 1
+    assert "starts again" not in project.run.log(0) + project.run.log(1)
+    assert project.run.summary["notices"] == []
+
+
+def test_a_halved_batch_that_decent_cannot_replace_is_named(project: Project) -> None:
+    script = CARD.read_text().replace(
+        "sys.argv[1:]", "['room=64,40', 'shrinks_at=5', 'retries=1', 'epochs=1']"
+    )
+    [notice] = project.launch(script, 2, "work.batches=whole").summary["notices"]
+    assert "worker 1 has lacked memory, and decent could not give it a smaller part" in notice
+
+
+@pytest.mark.parametrize("shrinks_at", [0, 12])
+def test_a_card_that_spills_takes_what_fits(project: Project, shrinks_at: int) -> None:
+    arguments = f"room=64,20 spills=8 shrinks_at={shrinks_at} tells_memory=1"
+    _, small = train(project, f"{arguments} sample_s=0.004 epochs=4")
+    assert all(8 <= size <= 20 for size in sizes(small)[-15:])
+    assert "starts again" not in project.run.log(1)
+    assert project.run.summary["notices"] == []
+
+
+@pytest.mark.parametrize("room", [1, 20])
+def test_cards_that_need_to_spill_lose_no_samples(project: Project, room: int) -> None:
+    workers = train(project, f"room={room} spills=2 tells_memory=1 epochs=3")
+    assert covered(workers) == 1
+    assert project.run.summary["notices"] == []
+
+
+@pytest.mark.parametrize(("value", "is_shared"), [("'0'", True), ("os.environ['RANK']", False)])
+def test_a_script_that_chooses_one_gpu_for_all_workers_is_warned(
+    project: Project, monkeypatch: pytest.MonkeyPatch, value: str, is_shared: bool
+) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
+    script = CARD.read_text().replace("sys.argv[1:]", "['epochs=1']")
+    script = f"import os\nos.environ['CUDA_VISIBLE_DEVICES'] = {value}\n{script}"
+    notices = project.launch(script, 2).summary["notices"]
+    assert ["worker 1 may share a GPU" in each for each in notices] == [True] * is_shared
+
+
 def test_a_size_that_the_script_cannot_bear_ends_no_run(project: Project) -> None:
     workers = train(project, "multiple=32 sample_s=0.002,0.0035")
     assert "starts again with multiples of 32" in project.run.log(0) + project.run.log(1)

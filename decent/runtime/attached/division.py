@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import time
 from collections import deque
-from collections.abc import Sized
+from collections.abc import Sequence, Sized
 from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any
@@ -18,7 +19,7 @@ from decent.learning.fingerprint import fingerprint, private_fingerprint
 from decent.runtime.attached import agreement, choice, limits
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode, StepSplit
 from decent.runtime.attached.gossip import KEPT, AttachedGossip
-from decent.runtime.attached.loaders import LoaderTracker
+from decent.runtime.attached.loaders import LoaderTracker, LoaderUsage
 from decent.runtime.attached.losses.tracker import UNSEEN
 from decent.runtime.attached.main_process import first_local_worker
 from decent.runtime.attached.meetings import CREDIT_S, CREDIT_SHARE
@@ -82,6 +83,11 @@ class StepDivision:
         self._framework = framework
         self._first_step = chooser.positions.step
         self._job = Job(planned_steps=chooser.planned)
+        self._first_source = loaders.current.source if loaders.current else None
+        self._card = limits.Card(model.outline, model.learnable[0].device)
+        self._room = 0  # the samples that fit on a card that has spilled
+        self._spilled_at = 0  # the step
+        self._looked_s = -math.inf  # at its memory
         self._told_s = -math.inf
         self._sizes: tuple[int, ...] = ()  # of the parts in the latest step
         self._said = set[str]()
@@ -89,6 +95,8 @@ class StepDivision:
         self._shared = deque[SharedValue](maxlen=3)
         self._began_s = time.perf_counter()
         self._waited_s = 0.0  # for shared values
+        for text in gossip.world.warnings:
+            gossip.warn(text)
         gossip.keep_if_stored(**{KEPT: self.stored}, **framework.kept)
 
     @property
@@ -114,14 +122,70 @@ class StepDivision:
             if not (self._job.accumulated_batches or self._first_step):
                 told = self._framework.accumulated
                 batches = told if told > 1 else source.per_step
-                self._job = Job(source.size, batches, self._chooser.planned)
+                size = min(each.size for each in sources)  # a larger one may have been given up
+                self._job = Job(size, batches, self._chooser.planned)
+            self._notice_spilling(source)
         if self.choice is None:
             is_early = self._positions.step < self._first_step + LATE_LOADER
             if sources or not is_early or self._framework.accumulated > 1:
+                self._return_to_batch_of_peers()
                 self._announce_data()
-                self._set_split(self._choose_split())
+                self._set_split(self._choose_present_split())
         elif self.is_divided:
             self._review_split()
+        self._limit_spilling()
+
+    def _notice_spilling(self, source: LoaderUsage) -> None:
+        """Estimate the room on the card, if the latest step has spilled into host memory."""
+        now_s = time.perf_counter()
+        is_due = now_s > self._looked_s + TELL_S
+        if not (is_due and self._gossip.knows_all) or self.way is SplitMode.NOTHING:
+            return
+        self._looked_s = now_s
+        if not self._card.has_spilled:
+            return
+        size = source.latest.size
+        if size <= (self._room or size):
+            room = min(self._card.room(max(size, *source.borne, 1)), int(limits.CEILING * size))
+            chosen = self._choose_split(self._loaders.training, accumulated=1)
+            if chosen.way is SplitMode.BATCH and room >= max(2, chosen.least):
+                self._room = room
+                self._spilled_at = self._positions.step
+                self._say_once(f"its GPU is full and slow with {size} samples; about {room} fit")
+        if 0 < self._room < size and size != self._chooser.offer.most:
+            self._card.free_cache()
+
+    def _limit_spilling(self) -> None:
+        if not self._room or self.way is not SplitMode.BATCH:
+            return
+        chooser = self._chooser
+        grid = chooser.grid
+        others = [  # a peer that has not got further may be about to spill too
+            each.part.offer.most or (0 if each.step > self._spilled_at else grid.items)
+            for each in self._positions.peers.values()
+        ]
+        most = limits.limit_of_spilling_card(self._room, chooser.offer.most, grid, others)
+        chooser.limit(min(most, self._world.limits.get("ceiling", most)), time.perf_counter())
+
+    def _return_to_batch_of_peers(self) -> None:
+        """Start again with a part of the peers' batch, if the script has tried and left that size.
+
+        Scripts do that when they catch a lack of memory. If all have done so, their choice stays.
+        """
+        world = self._world
+        source = self._first_source
+        tried = self._loaders.tried
+        peers = self._positions.peers.values()
+        whole = max((each.part.job.batch_size for each in peers), default=0)
+        if source is None or len(world.phases) > 1 or whole not in tried or whole <= source.size:
+            return
+        size = source.size
+        chosen = self._choose_split([dataclasses.replace(source, size=whole)], accumulated=1)
+        found = limits.after_smaller_batch(size, whole, tried)
+        can_take_part = chosen.way is SplitMode.BATCH and size >= chosen.least
+        if can_take_part and size < world.limits.get("most", whole):
+            why = f"the script has lowered its batch size to {size}, so it starts again"
+            limits.restart(world, found, f"{why} with a part of the others' {whole}")
 
     def _announce_data(self) -> None:
         sources = self._loaders.training
@@ -134,9 +198,13 @@ class StepDivision:
     def _lacks_memory(self) -> bool:
         """True if any worker has no room for a whole batch."""
         offers = [each.part.offer for each in self._positions.peers.values()]
-        return any(each.most for each in [self._chooser.offer, *offers])
+        return bool(self._room) or any(each.most for each in [self._chooser.offer, *offers])
 
-    def _choose_split(self) -> StepSplit:
+    def _choose_present_split(self) -> StepSplit:
+        accumulated = 1 if self._lacks_memory else self._framework.accumulated
+        return self._choose_split(self._loaders.training, accumulated)
+
+    def _choose_split(self, sources: Sequence[LoaderUsage], accumulated: int) -> StepSplit:
         world = self._world
         because = self.stored.whole_because or world.limits.get(
             "whole_because", world.whole_because
@@ -153,11 +221,7 @@ class StepDivision:
                 "the noise of differential privacy is made for a whole batch"
             )
         return choice.choose_step_split(
-            self._loaders.training,
-            1 if self._lacks_memory else self._framework.accumulated,
-            self._model.has_batch_norm,
-            world.n,
-            self._framework.prefers_batch,
+            sources, accumulated, self._model.has_batch_norm, world.n, self._framework.prefers_batch
         )
 
     def _review_split(self) -> None:
@@ -173,7 +237,7 @@ class StepDivision:
         elif self._gossip.knows_all and not peers and self._gossip.peers_with_other_data():
             self._set_split(choice.whole_batches("the workers have different data", choice.SMALLER))
         elif self.way is SplitMode.ACCUMULATION and self._lacks_memory:
-            chosen = self._choose_split()
+            chosen = self._choose_present_split()
             if chosen.way is SplitMode.BATCH:
                 self._set_split(chosen)
         else:
@@ -206,6 +270,7 @@ class StepDivision:
                 f"divided, because {because}",
                 remedy="use a smaller batch on all machines",
             )
+        self._chooser.offer = self._chooser.offer._replace(most=0)
         self._chooser.take_whole(time.perf_counter())
         if self._framework.can_skip and world.rejoins:
             self._chooser.skips_to = max(self._chooser.skips_to, self._positions.lead)
@@ -224,7 +289,7 @@ class StepDivision:
         is_fixed = not self._gossip.knows_all
         chooser.divide(grid, time.perf_counter(), world.n if is_fixed else 0)
         if "most" in world.limits:
-            room = limits.largest_part(self._model.outline, world.limits["most"])
+            room = max(world.limits["most"], self._card.room(world.limits["most"]))
             chooser.offer = chooser.offer._replace(most=min(room, world.limits["ceiling"]))
 
     # what the user is told

@@ -16,7 +16,7 @@ from decent.runtime.training_process.gossip import REPORT_S, Gossip
 from decent.runtime.training_process.session import PeerSession
 from decent.runtime.world import World
 from decent.worker.parts.positions import PeerProgress
-from decent.worker.wire.messages import Job, Part
+from decent.worker.wire.messages import Job, Part, PartStage
 
 KEPT = "attached"
 """the name under which checkpoints have what a `ScriptTraining` keeps"""
@@ -169,7 +169,8 @@ class AttachedGossip(Gossip):
         for worker, (is_dead, _, report) in self._state.progress.neighbours.items():
             if report and report.training.data == own and (part := report.training.part):
                 trains = part.share > 0 and not is_dead
-                if trains if self.world.rejoins else not report.since:
+                counts = trains if self.world.rejoins else not report.since
+                if counts and part.stage is not PartStage.OBSERVING:  # it may yet start again
                     jobs[worker] = part.job
         return jobs
 

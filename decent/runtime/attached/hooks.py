@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from functools import partial, wraps
@@ -50,6 +51,7 @@ def install_hooks(script: ScriptObserver) -> None:
     _observe_optimizers(script)
     _observe_losses(script)
     _observe_models(script)
+    _observe_caught_errors(script)
     wrap_attribute(DataLoader, "__iter__", script.on_loader_pass)
     # private, but subclasses that keep one iterator call it, as that of ultralytics does
     wrap_attribute(DataLoader, "_get_iterator", script.on_loader_pass)
@@ -162,6 +164,19 @@ def _as_one_loss(tensors: Any, gradients: Any) -> Tensor | None:
         terms.append(tensor if gradient is None else (tensor * gradient.detach()).sum())
     loss = sum(terms[1:], terms[0]) if terms else None
     return loss if loss is not None and loss.requires_grad else None
+
+
+def _observe_caught_errors(script: ScriptObserver) -> None:
+    def create(original: Any, error: BaseException, *arguments: Any) -> None:
+        original(error, *arguments)
+        script.on_error(error)
+
+    def collect(original: Any, *arguments: Any, **options: Any) -> Any:
+        script.on_error(sys.exception())
+        return original(*arguments, **options)
+
+    wrap_attribute(torch.OutOfMemoryError, "__init__", create)
+    wrap_attribute(gc, "collect", collect)  # for a plain RuntimeError: its handler frees memory
 
 
 def _observe_models(script: ScriptObserver) -> None:

@@ -6,18 +6,29 @@ A script cannot repeat a step that has failed. So its worker starts again, with 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+import os
+import sys
+from collections.abc import Collection, Mapping
+from typing import NoReturn
 
 import torch
 from torch import nn
 
 from decent.errors import describe_exception
 from decent.files.records import PartLimits
+from decent.files.worker_log import say
+from decent.runtime.shared.processes import FAILED
+from decent.runtime.world import World
+from decent.worker.parts.slices import Grid
 
 CEILING = 7 / 8
 """Parts stay below this share of a size for which memory was lacking."""
 USABLE = 0.9
 """the share of a device's memory that a step may need"""
+NO_SMALLER_PART = (
+    "worker {worker} has lacked memory, and decent could not give it a smaller part. If its script "
+    "has lowered the batch size, the workers did different jobs. Give all a smaller batch"
+)
 
 
 def is_out_of_memory(error: BaseException) -> bool:
@@ -32,6 +43,16 @@ def after_lack_of_memory(size: int, first_pass: int) -> PartLimits | None:
     if size < 2:
         return None
     return {"most": size // 4 * 2 or 1, "ceiling": int(CEILING * size), "first_pass": first_pass}
+
+
+def after_smaller_batch(size: int, whole: int, tried: Mapping[int, int]) -> PartLimits:
+    """Return the limits for a script that has settled on batches of `size`, in place of `whole`.
+
+    `tried` is `LoaderTracker.tried`. Its passes before the one with `whole` will fail again, as
+    they have at the peers.
+    """
+    failed = min(each for each in tried if each > size)
+    return {"most": size, "ceiling": max(size, int(CEILING * failed)), "first_pass": tried[whole]}
 
 
 def after_error(error: BaseException, size: int, whole: int, borne: Collection[int]) -> PartLimits:
@@ -53,16 +74,57 @@ def describe(limits: PartLimits, size: int) -> str:
     return f"{size} samples do not fit in memory, so it starts again with {limits['most']}"
 
 
-def largest_part(model: nn.Module, size: int) -> int:
-    """Estimate how many samples fit on the model's device, after steps on up to `size`.
+def restart(world: World, limits: PartLimits, why: str) -> NoReturn:
+    """End this process, and ask the launcher to start it again with these `limits`."""
+    say(f"worker {world.me}: {why}")
+    world.report({"error": ("", why), "limits": limits})
+    sys.stderr.flush()
+    os._exit(FAILED)
 
-    Returns `size` if the device does not report its memory.
+
+class Card:
+    """The memory of the `device` on which `model` trains, if that device reports it."""
+
+    def __init__(self, model: nn.Module, device: torch.device) -> None:
+        self._device = device
+        self._api = torch.get_device_module(device)
+        self._weights = sum(each.nbytes for each in model.parameters() if each.device == device)
+
+    def _free_and_total(self) -> tuple[int, int]:
+        try:
+            free, total = self._api.mem_get_info(self._device)
+        except (AttributeError, RuntimeError):
+            return 0, 0
+        return free, total
+
+    def room(self, size: int) -> int:
+        """Estimate how many samples fit, after steps on up to `size`; 0 if that is unknown."""
+        free, total = self._free_and_total()
+        if not total:
+            return 0
+        usable = USABLE * min(total, free + self._api.memory_reserved(self._device))
+        for_each = max(1, self._api.max_memory_allocated(self._device) - self._weights) / size
+        return int((usable - self._api.memory_allocated(self._device)) / for_each)
+
+    @property
+    def has_spilled(self) -> bool:
+        """True if the driver has put tensors into host memory, as it does on Windows."""
+        free, total = self._free_and_total()
+        capacity = total if free else USABLE * total
+        return bool(total and self._api.memory_reserved(self._device) > capacity)
+
+    def free_cache(self) -> None:
+        """Give back the memory that torch keeps from earlier steps."""
+        self._api.empty_cache()
+
+
+def limit_of_spilling_card(room: int, present: int, grid: Grid, others: Collection[int]) -> int:
+    """Return the limit of a card that is slow beyond `room` samples, and has the `present` limit.
+
+    `others` are the limits of the peers, with 0 for none. It rather spills than leave samples out.
     """
-    device = next(each.device for each in model.parameters() if each.requires_grad)
-    card = torch.get_device_module(device)
-    if not hasattr(card, "mem_get_info"):
-        return size
-    weights = sum(each.nbytes for each in model.parameters() if each.device == device)
-    usable = USABLE * (card.mem_get_info(device)[0] + card.memory_reserved(device))
-    for_each = max(1, card.max_memory_allocated(device) - weights) / size
-    return max(size, int((usable - card.memory_allocated(device)) / for_each))
+    if 0 in others:
+        return room
+    lacking = grid.items - sum(each - each % grid.unit for each in others)
+    needed = max(lacking, grid.items / (1 + len(others)))
+    return max(room, present, grid.unit * math.ceil(needed / grid.unit))

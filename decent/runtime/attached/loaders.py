@@ -142,6 +142,8 @@ class LoaderTracker:
         """the number of passes so far"""
         self.first_trained: int | None = None
         """the number of the first pass that has trained"""
+        self.tried: dict[int, int] = {}
+        """for each batch size before the first step, the number of its latest pass"""
         self.fitting: tuple[int, BatchSlice] | None = None
         """if whole batches do not fit in memory: that number, and the slice that does"""
         self._loss = loss
@@ -461,6 +463,8 @@ class LoaderPass:
         if not self._given:
             self._loaders.first_batch_s = time.perf_counter()
             self._start_s += self._loaders.first_batch_s
+            if steps is None:
+                loaders.tried[source.size] = self.ordinal
         self._cuts.pop(self._given - REMEMBERED, None)
         self._given += 1
         self.unused += torch.is_grad_enabled()

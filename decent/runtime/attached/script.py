@@ -464,6 +464,20 @@ class ScriptObserver:
             self.turns.announce_data_prepared()
             self.files.end(here().me)
 
+    def on_error(self, error: BaseException | None) -> None:
+        """Start again if a training step lacks memory, before the script can change its job."""
+        training = self.training
+        if error is None or training is None or not limits.is_out_of_memory(error):
+            return
+        world = here()
+        is_own = os.getpid() == self._pid and threading.current_thread() is self._thread
+        if not is_own or self._depth or world.stop.asked:
+            return
+        if restart := self.prepare_restart(error):
+            limits.restart(world, *restart)
+        if world.n > 1 and self.loaders.in_use and not training.is_merged:
+            training.gossip.warn(limits.NO_SMALLER_PART.format(worker=world.me))
+
     def prepare_restart(self, error: BaseException) -> tuple[PartLimits, str] | None:
         """If other parts may avoid `error`, write a checkpoint; return their limits, and why."""
         world = here()

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
+from msgspec.structs import replace
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -39,7 +40,7 @@ from decent.system.resources import time_without_core_s
 from decent.worker.parts.chooser import PartChooser, TimedStep
 from decent.worker.parts.slices import WHOLE, BatchSlice
 from decent.worker.parts.speedup import FIRST_TRIAL_S
-from decent.worker.wire.messages import Offer, StepFacts
+from decent.worker.wire.messages import Job, Offer, StepFacts
 
 SHOW_S = 0.5
 """between two estimates of the speed-up"""
@@ -118,6 +119,8 @@ class ScriptTraining:
         main = min(world.here, default=0)
         chooser = PartChooser(world.me, main, first_step or 0, first_s, offer, is_late)
         planned = self.framework.planned
+        current = self._loaders.current
+        job = Job(current.source.size if current else 0)
         with _keeping_hyperparameters(self.optimizers), unfrozen(self.model.learnable):
             self.gossip = AttachedGossip(
                 self.model.outline,
@@ -125,7 +128,7 @@ class ScriptTraining:
                 world,
                 planned,
                 first_step or 0,
-                chooser.report(),
+                replace(chooser.report(), job=job),
             )
         self._chooser = chooser
         self._positions = chooser.positions

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import sys
 from ast import PyCF_ALLOW_TOP_LEVEL_AWAIT
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -17,17 +15,15 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from decent.errors import ConfigError, DecentError
 from decent.files.run_folder import RunFolder
-from decent.files.worker_log import say
 from decent.inputs.notebook import python_sources
 from decent.inputs.script import LINES_TO_ADD
-from decent.runtime.attached import hooks, main_process
+from decent.runtime.attached import hooks, limits, main_process
 from decent.runtime.attached.files import OwnFiles
 from decent.runtime.attached.script import ScriptObserver
 from decent.runtime.process.written_files import log_written_files
 from decent.runtime.shared import moved_classes
 from decent.runtime.shared.imports import after_import
 from decent.runtime.shared.patching import noting_missing_names
-from decent.runtime.shared.processes import FAILED
 from decent.runtime.shared.project import find_modules
 from decent.runtime.world import World
 from decent.worker.parts.slices import BatchSlice
@@ -147,8 +143,4 @@ def retrying_with_other_parts(world: World, script: ScriptObserver | None) -> It
         restart = script.prepare_restart(error)
         if restart is None:
             raise
-        limits, why = restart
-        say(f"worker {world.me}: {why}")
-        world.report({"error": ("", why), "limits": limits})
-        sys.stderr.flush()
-        os._exit(FAILED)
+        limits.restart(world, *restart)

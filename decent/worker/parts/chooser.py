@@ -97,6 +97,13 @@ class PartChooser:
         """Take whole batches from now on, because steps cannot be divided."""
         self._begin(PartStage.WHOLE, Grid(), now_s)
 
+    def limit(self, most: int, now_s: float) -> None:
+        """Take at `most` so many items from now on. Forget the times, if larger parts were slow."""
+        is_lower = most < (self.offer.most or self.grid.items)
+        self.offer = self.offer._replace(most=most)
+        if is_lower:
+            self._begin(self._stage, self.grid, now_s)
+
     def end(self) -> None:
         """Note that the script has made its last step."""
         if self.stage is PartStage.DIVIDING:
