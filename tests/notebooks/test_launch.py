@@ -63,6 +63,10 @@ MAGICS = [
     "if os.path.exists('lock'):\n    !echo again >> commands.txt\n!touch lock",
     "!echo once >> commands.txt",
 ]
+AFTER_TRAINING = [
+    "!sleep 1; echo after | tee late.txt >> commands.txt\nprint('RESULT', *open('late.txt'))",
+    "%%bash\necho bash >> commands.txt",
+]
 
 
 @pytest.fixture(autouse=True)
@@ -79,7 +83,7 @@ def log(worker: int) -> str:
 
 
 def test_two_workers_print_what_a_kernel_prints(tmp_path: Path) -> None:
-    cells = [*PLAIN, *MAGICS, SETUP, f"%%time\n{LOOP}", RESULT]
+    cells = [*PLAIN, *MAGICS, SETUP, f"%%time\n{LOOP}", *AFTER_TRAINING, RESULT]
     (tmp_path / "kernel").mkdir()
     expected = results_in("".join(run_in_kernel(cells, tmp_path / "kernel")))
     before = write_notebook(Path("a.ipynb"), cells).read_bytes()
@@ -87,9 +91,10 @@ def test_two_workers_print_what_a_kernel_prints(tmp_path: Path) -> None:
     assert result.ok, log(0) + log(1)
     assert result.summary["merged_among"] == [0, 1]
     assert results_in(log(0)) == expected
-    assert results_in(log(1))[-1] == expected[-1] == LEARNED
+    assert results_in(log(1))[-2:] == expected[-2:]
+    assert expected[-1] == LEARNED
     assert result.summary["compare"]
-    assert Path("commands.txt").read_text() == "once\n"
+    assert Path("commands.txt").read_text() == "once\nafter\nbash\n"
     assert Path("a.ipynb").read_bytes() == before
 
 
@@ -134,7 +139,7 @@ def test_a_notebook_with_a_gossip_may_run_commands() -> None:
         "!echo once >> commands.txt\nimport decent",
         SETUP,
         "%%time\ngossip = decent.Gossip(model, optimizer)",
-        f"{LOOP}\n        gossip.step()",
+        f"{LOOP}\n        gossip.step()\n        if decent.world().me:\n            !true",
         "gossip.merge();",
     ]
     assert launch(cells, 2).summary["merged_among"] == [0, 1]

@@ -75,11 +75,14 @@ class CellRunner:
     def _run_python(self, source: str, name: str) -> None:
         tree = compile(source, name, "exec", self._flags | ast.PyCF_ONLY_AST, dont_inherit=True)
         assert isinstance(tree, ast.Module)
-        last = []
-        if tree.body and isinstance(tree.body[-1], ast.Expr) and not source.rstrip().endswith(";"):
-            last.append(tree.body.pop())
-        self._execute(tree, name, "exec")
-        self._execute(ast.Interactive(last), name, "single")
+        for number, statement in enumerate(tree.body, 1):
+            is_result = number == len(tree.body) and isinstance(statement, ast.Expr)
+            if is_result and not source.rstrip().endswith(";"):
+                self._execute(ast.Interactive([statement]), name, "single")
+            else:
+                self._execute(ast.Module([statement], []), name, "exec")
+            if self._shell is not None:
+                self._shell.commands.end_statement(f"{name}, statement {number}")
 
     def _execute(self, tree: ast.Module | ast.Interactive, name: str, mode: str) -> None:
         code = compile(tree, name, mode, self._flags, dont_inherit=True)

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import ast
 import atexit
-import importlib
 import shutil
 import subprocess
 import sys
 import tempfile
-from functools import partial
 from types import CodeType, ModuleType
 from typing import Any
 
@@ -18,10 +16,8 @@ from IPython.core.interactiveshell import InteractiveShell
 from traitlets.config import Config
 
 from decent.inputs.notebook import is_shell_cell
-from decent.runtime.attached import main_process
+from decent.runtime.process.notebook.commands import CommandOrder
 from decent.runtime.process.notebook.output import BACKEND
-from decent.runtime.training_process import preparing
-from decent.runtime.world import here
 from decent.system import WINDOWS
 
 
@@ -41,25 +37,8 @@ def start_shell(main: ModuleType) -> WorkerShell:
     atexit.unregister(shell.atexit_operations)  # it deletes the variables, which others may need
     for name in ("exit", "quit"):  # Python's own end the program
         vars(main).pop(name, None)
-    here().on_own_gossip.append(partial(preparing.announce_milestone, main_process.ARRIVED))
+    shell.commands = CommandOrder()
     return shell
-
-
-def _is_left_to_first_worker() -> bool:
-    """Return whether to skip a shell command, and then wait until it has been carried out.
-
-    Before the training, commands install and download. Two at once would damage each other's files.
-    Which of them the first worker runs may depend on those files, so the others wait for all.
-    """
-    world = here()
-    if world.phases:
-        return False
-    if world.is_baseline:  # it follows the run
-        return True
-    if world.ranks > 1 or main_process.is_main():
-        return False
-    preparing.wait_for_milestone(main_process.first_local_worker(), main_process.ARRIVED)
-    return True
 
 
 class _CellCompiler(CachingCompiler):
@@ -80,12 +59,13 @@ class _CellCompiler(CachingCompiler):
 class WorkerShell(InteractiveShell):
     """A shell that opens no window, reads no input, and hides no error."""
 
+    commands: CommandOrder
     _caught: BaseException | None = None
 
     def translate(self, source: str, name: str) -> str:
-        """Return the cell `name` as Python, with the same line numbers; "" if it is skipped."""
-        if is_shell_cell(source) and _is_left_to_first_worker():
-            return ""
+        """Return the cell `name` as Python, with the same line numbers."""
+        if is_shell_cell(source) and self.commands.skips_command():
+            return "pass"
         skipped = _count_blank_lines(source)
         magic, _, body = source.lstrip().partition("\n")
         self.compile.cell_name = name
@@ -116,7 +96,7 @@ class WorkerShell(InteractiveShell):
         """Run the command of a line with `!`. If it asks a question, it gets no answer."""
         command = self.var_expand(command, depth=1)
         code = 0
-        if not _is_left_to_first_worker():
+        if not self.commands.skips_command():
             is_captured = sys.stdout is not sys.__stdout__
             sys.stdout.flush()
             done = subprocess.run(
@@ -131,7 +111,6 @@ class WorkerShell(InteractiveShell):
             sys.stdout.write(done.stdout or "")
             code = done.returncode
         self.user_ns["_exit_code"] = code
-        importlib.invalidate_caches()  # it may have installed a module
 
     def enable_matplotlib(self, gui: str | None = None) -> tuple[None, str]:
         """Keep the backend that opens no window, whichever `%matplotlib` names."""
