@@ -23,6 +23,7 @@ LONG = "9" * 400
         ("steps=0", "steps = 0"),
         (f"batch_size={LONG}", "batch_size = 9999"),
         (f"workers={LONG}", r"workers = 9.* is too large.* at most 1e\+07"),
+        ("workers=65536", "65,536 workers are too many for a run. Use at most 65,535"),
         ("topology.rate=1e308", r"topology.rate = 1e\+308 is too large.* at most 1e\+12"),
         ("topology.rate=1e-308", r"topology.rate = 1e-308 is too small.* at least 1e-12"),
         ("topology.rate=inf", "topology.rate = inf is too large.* at most 1e"),
@@ -51,10 +52,10 @@ def test_numbers_out_of_bounds_are_refused(setting: str, words: str) -> None:
     [
         (b"a = " + b"[" * 5000 + b"]" * 5000, "nested too deep"),
         (b"a = " + b"{b=" * 3000 + b"1" + b"}" * 3000, "nested too deep"),
-        (b"steps = " + b"9" * 5000, "Exceeds the limit"),
+        (b"steps = " + b"9" * 5000, "more than 1,000 digits"),
         (b"steps = 3\x00", "TOML file"),
         (b"\xff\xfe\x00", "TOML file"),
-        (b".".join([b"a"] * 5000) + b" = 1", "unknown key a"),
+        (b".".join([b"a"] * 5000) + b" = 1", "nested too deep"),
         (b'[schedule]\nname = "window"\nbase = { name = "one_peer", evry = 1 }', "evry"),
     ],
 )

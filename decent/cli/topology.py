@@ -46,6 +46,7 @@ def topology() -> None:
 )
 @options.links
 @options.relay
+@click.option("--full", is_flag=True, help="Compute χ₁ and χ₂ even if the graph is very large.")
 @options.as_json
 def show(
     which: str,
@@ -55,6 +56,7 @@ def show(
     step: float,
     link: tuple[str, ...],
     relay_bps: float | None,
+    full: bool,
     as_json: bool,
 ) -> None:
     """Show a topology: a family of graphs such as ring, an included topology, or a file.
@@ -71,8 +73,7 @@ def show(
     """
     from decent.observe import show_busy
     from decent.observe.console import make_console
-    from decent.observe.topology import as_dict, render_topology
-    from decent.topology.graph import LARGEST_SPECTRUM
+    from decent.observe.topology import as_dict, render_topology, slow_figures
     from decent.topology.links import DEFAULT_LINK, update_link, with_links
     from decent.topology.spectrum import LARGEST_DENSE
 
@@ -80,13 +81,15 @@ def show(
     if link or relay_bps or parameters:
         found = with_links(found, update_link(DEFAULT_LINK, link), relay_bps)
     waiting: AbstractContextManager[object] = nullcontext()
-    if LARGEST_DENSE < found.n <= LARGEST_SPECTRUM:
-        waiting = show_busy(make_console(stderr=True), f"computing χ₁ and χ₂ for {found.n} workers")
+    left_out = () if full else slow_figures(found)
+    if found.n > LARGEST_DENSE and "chi_1" not in left_out:
+        message = f"computing {'χ₁' if left_out else 'χ₁ and χ₂'} for {found.n} workers"
+        waiting = show_busy(make_console(stderr=True), message)
     with waiting:
         if as_json:
-            options.print_result(as_dict(found, parameters, step), as_json)
+            options.print_result(as_dict(found, parameters, step, full), as_json)
         else:
-            options.print_result(render_topology(found, parameters, step), as_json)
+            options.print_result(render_topology(found, parameters, step, full), as_json)
 
 
 @topology.command(short_help="Find the rates that mix fastest.")

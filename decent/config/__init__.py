@@ -46,6 +46,8 @@ from decent.inputs import script as _script
 from decent.inputs.numbers import Amount, Count, Fraction, Positive, Rate, Spread, Whole
 from decent.inputs.script import Script
 
+MAX_WORKERS = 65_535
+"""workers of a run: as many as there are ports"""
 USUAL_RATE = 0.04
 """models that a worker sends per local step, unless the user or a short run asks for more"""
 LEAST_MODELS = 16
@@ -348,6 +350,13 @@ class Config(Strict, frozen=True):
                 remedy='remove them, or use method = "network"',
                 key="method.name",
                 value=self.method.name,
+            )
+        if (self.workers or 1) > MAX_WORKERS:
+            raise ConfigError(
+                f"{self.workers:,} workers are too many for a run",
+                remedy=f"use at most {MAX_WORKERS:,}",
+                key="workers",
+                value=self.workers,
             )
         if self.runtime.port > 65_535 - (self.workers or 1):
             raise ConfigError(

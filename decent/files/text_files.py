@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple, TextIO
 
 from decent.errors import InputWarning
+from decent.files import limits
 
 Opener = Callable[[], AbstractContextManager[BinaryIO]]
 MARKS = {
@@ -58,9 +59,12 @@ def find_files(root: Path, pattern: str = "*") -> list[Path]:
     ]
 
 
-def read(path: Path) -> str:
-    """Return the text in a file. Warns if its encoding had to be guessed."""
-    data = path.read_bytes()
+def read(path: Path, max_bytes: int | None = None) -> str:
+    """Return the text in a file. Warns if its encoding had to be guessed.
+
+    Raises `limits.OverLimit` if the file has more than `max_bytes`.
+    """
+    data = path.read_bytes() if max_bytes is None else limits.read_bytes(path, max_bytes)
     encoding = encoding_of(data)
     if encoding.guessed:
         warnings.warn(f"{path}: {describe_encoding(encoding)}", InputWarning, stacklevel=2)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from datetime import date, time
 from pathlib import Path
@@ -11,10 +12,20 @@ import tomli_w
 
 from decent import compat
 from decent.errors import ConfigError
-from decent.files import text_files
+from decent.files import limits, text_files
 from decent.inputs.validation import Table, convert
 
 CURLY_QUOTES = "“”„‘’"
+MAX_BYTES = 16 * limits.MIB
+TEXT_OR_COMMENT = re.compile(
+    r'"{3}(?:[^"\\]|\\.|"(?!""))*+"{0,5}'
+    r"|'{3}(?:[^']|'(?!''))*+'{0,5}"
+    r'|"(?:[^"\\\n]|\\.)*+"?'
+    r"|'[^'\n]*+'?"
+    r"|#[^\n]*+",
+    re.DOTALL,
+)
+DEEP_KEY = re.compile(rf"(?:\.[ \t]*+[\w-]++[ \t]*+){{{limits.MAX_DEPTH}}}")
 
 
 def load(path: Path, kind: type[Table], stored: str = "") -> Table:
@@ -44,26 +55,24 @@ def read(path: Path) -> dict[str, Any]:
         inside = next(iter(sorted(path.glob("*.toml"))), None)
         example = f", such as {inside}" if inside else ""
         raise ConfigError(f"{path} is a folder", remedy=f"give a TOML file{example}")
-    with ConfigError.about(path, remedy="check the path of the TOML file"):
-        text = text_files.read(path)
+    with ConfigError.about(path, remedy="check the path of the TOML file"), limits.naming(path):
+        text = text_files.read(path, MAX_BYTES)
     remedy = "correct this line of the TOML file"
     if set(text) & set(CURLY_QUOTES):
         remedy = "use straight quotes, \" or ', not curly ones"
     elif "\N{NO-BREAK SPACE}" in text:
         remedy = "replace the non-breaking spaces by ordinary ones"
-    with ConfigError.about(path, remedy=remedy):
+    with ConfigError.about(path, remedy=remedy), limits.naming(path):
         return loads(text)
 
 
 def loads(text: str) -> dict[str, Any]:
-    """Parse a TOML string. Raises ValueError if it is not TOML.
-
-    This includes tables that are nested too deeply, and integers of thousands of digits.
-    """
-    try:
-        return tomllib.loads(text)
-    except RecursionError:
-        raise ValueError("nested too deep") from None
+    """Parse TOML. Raises ValueError if it is invalid, which is OverLimit beyond the limits."""
+    # The time and memory that tomllib needs for a dotted key grow with the square of its parts.
+    if DEEP_KEY.search(TEXT_OR_COMMENT.sub("x", text)):
+        raise limits.too_deep()
+    tables: dict[str, Any] = limits.parse(tomllib.loads, text, tomllib.TOMLDecodeError)
+    return tables
 
 
 def apply_setting(data: dict[str, Any], setting: str) -> None:
@@ -74,13 +83,12 @@ def apply_setting(data: dict[str, Any], setting: str) -> None:
         missing = "value" if key else "key"
         remedy = "write KEY=VALUE, such as steps=500 or task.alpha=0.3"
         raise ConfigError(f"--set {setting} has no {missing}", remedy=remedy, key=key)
-    try:
-        value = loads(f"value = {text}")["value"]
-    except ValueError:
-        value = text
-    if isinstance(value, date | time):  # a name such as 2024-05-01; no setting is a date
-        value = text
     *path, last = key.split(".")
+    with limits.naming(f"--set {key if len(key) <= 60 else key[:60] + '…'}"):
+        if len(path) >= limits.MAX_DEPTH:
+            raise limits.too_deep()
+        value = _parse_value(text)
+        limits.check_value(value, depth=len(path) + 1)
     table = data
     for part in path:
         inner = table.setdefault(part, {})
@@ -89,6 +97,17 @@ def apply_setting(data: dict[str, Any], setting: str) -> None:
             table[part] = inner
         table = inner
     table[last] = value
+
+
+def _parse_value(text: str) -> Any:
+    """Return the TOML value in `text`, or `text` itself if it is a bare word."""
+    try:
+        value = loads(f"value = {text}")["value"]
+    except tomllib.TOMLDecodeError:
+        return text
+    if isinstance(value, date | time):  # a name such as 2024-05-01; no setting is a date
+        return text
+    return value
 
 
 # writing

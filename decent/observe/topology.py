@@ -25,13 +25,15 @@ from decent.topology import (
     exchanges_needed,
     recommended_rate,
 )
-from decent.topology.graph import LARGEST_SPECTRUM
+from decent.topology.graph import LARGEST_CHI_2_WORK, LARGEST_SPECTRUM
+from decent.topology.summary import MOST_FOR_CHI_2
 
 MOST_RATES = 12
 MOST_EDGES = 6
 """the most different rates, and edges of the same rate, that are listed"""
 LARGEST_SKETCH = 32
 """the most workers whose matrix of rates is drawn"""
+LEFT_OUT = "left out, since it is slow at this size; add --full"
 SHADES = "░▒▓█"
 FIGURES = {
     "chi_1": "χ₁, slowest mode",
@@ -52,14 +54,24 @@ def mixing_figures(topology: Topology) -> dict[str, float]:
     }
 
 
+def slow_figures(topology: Topology) -> tuple[str, ...]:
+    """Return which of "chi_1" and "chi_2" may take minutes or hours to compute."""
+    if topology.n > LARGEST_SPECTRUM:
+        return "chi_1", "chi_2"
+    if topology.n > MOST_FOR_CHI_2 and topology.n * len(topology.edges) > LARGEST_CHI_2_WORK:
+        return ("chi_2",)
+    return ()
+
+
 def render_topology(
-    topology: Topology, parameters: float | None = None, step_s: float = 1.0
+    topology: Topology, parameters: float | None = None, step_s: float = 1.0, full: bool = False
 ) -> RenderableType:
     """Render a topology's statistics and a drawing of its edges.
 
-    With a number of `parameters`, also say how long an exchange of such a model takes.
+    With a number of `parameters`, also say how long an exchange of such a model takes. The
+    `slow_figures` are left out, unless `full` is set.
     """
-    rows = describe_topology(topology)
+    rows = describe_topology(topology, full)
     if parameters is not None:
         taken_s, rate = exchange_times(topology, parameters, step_s)
         rows["duration of an exchange"] = (
@@ -84,7 +96,7 @@ def exchange_times(
     return taken_s, rate
 
 
-def describe_topology(topology: Topology) -> dict[str, str]:
+def describe_topology(topology: Topology, full: bool = False) -> dict[str, str]:
     """Return labels and values of everything that is known about the topology."""
     neighbours = [len(topology.neighbours(i)) for i in range(topology.n)]
     rows = {
@@ -95,13 +107,18 @@ def describe_topology(topology: Topology) -> dict[str, str]:
         "exchanges on an edge": f"{_format_range(topology.rates)} per step",
         "models sent by a worker": f"{topology.models_per_worker():.4g} per step",
     }
-    if topology.n > LARGEST_SPECTRUM:
-        rows["χ₁ and χ₂"] = f"not computed for more than {LARGEST_SPECTRUM:,} workers"
+    left_out = () if full else slow_figures(topology)
+    if "chi_1" in left_out:
+        rows["χ₁ and χ₂"] = LEFT_OUT
     else:
-        known = mixing_figures(topology)
         rows["spectral gap λ₂"] = f"{topology.spectral_gap:.4g}"
-        for key in ("chi_1", "chi_2", "accelerated"):
-            rows[FIGURES[key]] = f"{known[key]:.4g}"
+        rows[FIGURES["chi_1"]] = f"{topology.chi_1:.4g}"
+        if "chi_2" in left_out:
+            rows[FIGURES["chi_2"]] = LEFT_OUT
+        else:
+            known = mixing_figures(topology)
+            for key in ("chi_2", "accelerated"):
+                rows[FIGURES[key]] = f"{known[key]:.4g}"
     if topology.links:
         bandwidths = [link.bandwidth_bps / 1e6 for link in topology.links if link.bandwidth_bps]
         rows["round trip"] = (
@@ -158,15 +175,19 @@ def draw_rate_matrix(topology: Topology) -> str:
 
 
 def as_dict(
-    topology: Topology, parameters: float | None = None, step_s: float = 1.0
+    topology: Topology, parameters: float | None = None, step_s: float = 1.0, full: bool = False
 ) -> dict[str, Any]:
-    """Return a topology's statistics, workers and edges for JSON; rates are per local step."""
-    computable = topology.n <= LARGEST_SPECTRUM  # of a larger one it may take hours
+    """Return a topology's statistics, workers and edges for JSON; rates are per local step.
+
+    The `slow_figures` are None, unless `full` is set.
+    """
+    left_out = () if full else slow_figures(topology)
+    computable = "chi_1" not in left_out
     found = {
         "family": topology.family,
         "n": topology.n,
         "chi_1": topology.chi_1 if computable else None,
-        "chi_2": topology.chi_2 if computable else None,
+        "chi_2": None if "chi_2" in left_out else topology.chi_2,
         "spectral_gap": topology.spectral_gap if computable and topology.n > 1 else None,
         "models_per_step": topology.models_per_worker(),
         "workers": [topology.name(i) for i in range(topology.n)],

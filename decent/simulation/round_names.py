@@ -11,6 +11,7 @@ from pathlib import Path
 
 from decent.config import Config
 from decent.files.records import MethodNames
+from decent.inputs.trust import is_import_path
 
 ROUNDS = "rounds"
 """the name of the schedule of these methods"""
@@ -34,6 +35,14 @@ def is_round_based(config: Config) -> bool:
 def uses_rounds_key(config: Config) -> bool:
     """Return whether the method uses `method.rounds`, the setting that selects mixing matrices."""
     return config.method.name not in (*WITHOUT_GRAPH, *ON_TOPOLOGY) and not arcs_of(config)
+
+
+def needs_matrix(config: Config) -> bool:
+    """Return whether the method is known to need a matrix of all pairs of workers."""
+    name = config.method.name
+    if is_import_path(name):
+        return False
+    return uses_rounds_key(config) or name in ("msda", "adom", "relay", "choco")
 
 
 def arcs_of(config: Config) -> Sequence[Sequence[int]]:

@@ -13,12 +13,47 @@ import numpy as np
 from numpy.typing import NDArray
 
 from decent.errors import TopologyError
+from decent.inputs.validation import shorten_value
 
 Edge = tuple[int, int]
 Pairs = NDArray[np.int64]
 
 LINK_KEYS = ("round_trip_ms", "bandwidth_mbps", "jitter", "loss", "relayed")
 """Keys of an edge in a file that describe its link."""
+MAX_WORKERS = 10_000_000
+MAX_EDGES = 2 * MAX_WORKERS
+"""An edge takes about 300 bytes. No graph with up to four neighbours per worker has too many."""
+MAX_MATRIX = 2**15
+"""Workers of a matrix with an entry for each pair, which then takes 8 GiB."""
+
+
+def check_size(n: int, edges: int = 0, graph: str = "the graph") -> None:
+    """Raise TopologyError if `n` workers or this number of `edges` are too many for a topology."""
+    if n > MAX_WORKERS:
+        raise TopologyError(
+            f"{shorten_value(int(n))} workers are too many for a topology",
+            remedy=f"use at most {MAX_WORKERS:,}",
+        )
+    if edges > MAX_EDGES:
+        raise TopologyError(
+            f"{graph} of {n:,} workers would have {edges:,} edges, and the limit is {MAX_EDGES:,}",
+            remedy="use fewer workers, or a graph with fewer edges, such as circulant",
+        )
+
+
+def check_matrix_size(n: int) -> None:
+    """Raise TopologyError if `n` workers are too many for a matrix of all pairs."""
+    if n > MAX_MATRIX:
+        raise TopologyError(
+            f"{n:,} workers are too many for a method that needs a matrix of all pairs",
+            remedy=f"use at most {MAX_MATRIX:,}",
+        )
+
+
+def square_matrix(n: int) -> NDArray[np.float64]:
+    """Return zeros for each pair of `n` workers, [n, n]. Raises TopologyError for too many."""
+    check_matrix_size(n)
+    return np.zeros((n, n))
 
 
 def as_pairs(edges: Iterable[Edge] | Pairs) -> Pairs:

@@ -7,7 +7,8 @@ shows. The graphs are those that the literature on gossip calls by these names.
 A random family also takes a generator. Its graph is drawn again, from a generator seeded with
 (seed, attempt), until it is connected.
 
-To add a family, write its function here and add it to `FAMILIES`.
+To add a family, write its function here and add it to `FAMILIES`. If it can have more than two
+edges per worker, it calls `_require_few_edges` before it creates any.
 """
 
 from __future__ import annotations
@@ -15,18 +16,22 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Callable, Iterable, Mapping
-from itertools import combinations
+from itertools import combinations, count
 
 import numpy as np
 from numpy.typing import NDArray
 
 from decent.errors import TopologyError, did_you_mean
-from decent.topology.edges import Edge, connected, unique_pairs
+from decent.inputs.numbers import LARGEST_COUNT
+from decent.inputs.validation import shorten_value
+from decent.topology.edges import Edge, check_size, connected, unique_pairs
 from decent.topology.graph import Topology
 
 Option = float | int
 Random = np.random.Generator
 ATTEMPTS = 1000
+MAX_PAIRWISE = 200_000
+"""Workers of a family that tests every pair of them, which then takes minutes."""
 KEYS = ("name", "rounds", "rate", "seed")
 """Keys of the table `topology` in a configuration that are not options of a family."""
 
@@ -60,6 +65,7 @@ def build(name: str, n: int, rate: float, seed: int, options: Mapping[str, Optio
         )
     if isinstance(n, bool) or not isinstance(n, (int, np.integer)) or n < 1:
         raise TopologyError(f"{n} is not a number of workers", remedy="give a whole number from 1")
+    check_size(n)
     if seed < 0:
         raise TopologyError(f"seed {seed} is negative", remedy="give a seed of 0 or more")
     arguments = [*inspect.signature(edges_of).parameters]
@@ -99,6 +105,11 @@ def _checked_options(
                 f"option {key} of the {name} family is not a number: {value!r}",
                 remedy="write a number, without quotes",
             )
+        if isinstance(value, int) and abs(value) > LARGEST_COUNT:
+            raise TopologyError(
+                f"option {key} = {shorten_value(value)} of the {name} family is too large",
+                remedy=f"change {key}",
+            )
     return {k: int(v) if float(v).is_integer() else v for k, v in options.items()}
 
 
@@ -106,10 +117,9 @@ def _require_size(name: str, n: int, possible: Callable[[int], bool], rule: str)
     """Raise TopologyError if a graph family has no graph of `n` workers; suggest other sizes."""
     if possible(n):
         return
-    sizes = range(1, 2 * n + 16)
-    below = [size for size in sizes if size < n and possible(size)][-1:]
-    above = next(size for size in sizes if size > n and possible(size))
-    nearest = " or ".join(str(size) for size in [*below, above])
+    below = next(filter(possible, range(n - 1, 0, -1)), None)
+    above = next(filter(possible, count(n + 1)))
+    nearest = f"{below} or {above}" if below else str(above)
     raise TopologyError(
         f"the {name} family has no graph of {n} workers: their number has to be {rule}",
         remedy=f"the nearest possible: {nearest} workers",
@@ -122,6 +132,21 @@ def _require_option(name: str, key: str, value: Option, valid: bool, rule: str) 
         raise TopologyError(
             f"option {key} = {value} of the {name} family has to be {rule}", remedy=f"change {key}"
         )
+
+
+def _require_few_edges(name: str, n: int, edges: float) -> None:
+    """Raise TopologyError if a graph has too many `edges`; for a random one, on average."""
+    check_size(n, round(edges), f"the {name} graph")
+
+
+def _require_few_pairs(name: str, n: int, share: float) -> None:
+    """Raise TopologyError if a family that joins this `share` of all pairs has too much to do."""
+    if n > MAX_PAIRWISE:
+        raise TopologyError(
+            f"{n:,} workers are too many for the {name} family, which tests every pair of them",
+            remedy=f"use at most {MAX_PAIRWISE:,}, or the family random_regular",
+        )
+    _require_few_edges(name, n, share * math.comb(n, 2))
 
 
 def ring(n: int) -> Iterable[Edge]:
@@ -141,6 +166,7 @@ def star(n: int) -> Iterable[Edge]:
 
 def complete(n: int) -> Iterable[Edge]:
     """every worker is joined to every other"""
+    _require_few_edges("complete", n, math.comb(n, 2))
     return combinations(range(n), 2)
 
 
@@ -174,12 +200,16 @@ def torus(n: int) -> Iterable[Edge]:
 def hypercube(n: int) -> Iterable[Edge]:
     """workers whose binary numbers differ in one digit are joined; n is a power of two"""
     _require_size("hypercube", n, lambda size: size & (size - 1) == 0, "a power of two")
+    _require_few_edges("hypercube", n, n * (n.bit_length() - 1) // 2)
     return ((i, i ^ (1 << k)) for i in range(n) for k in range(n.bit_length() - 1))
 
 
 def exponential(n: int) -> Iterable[Edge]:
     """worker i is joined to i + 1, i + 2, i + 4, … around a ring"""
-    return ((i, (i + (1 << k)) % n) for i in range(n) for k in range((n - 1).bit_length()))
+    hops = [1 << k for k in range((n - 1).bit_length())]
+    offsets = {*hops, *(n - hop for hop in hops)}  # from a worker to each of its neighbours
+    _require_few_edges("exponential", n, n * len(offsets) // 2)
+    return ((i, (i + hop) % n) for i in range(n) for hop in hops)
 
 
 def circulant(n: int) -> Iterable[Edge]:
@@ -221,6 +251,7 @@ def barbell(n: int) -> Iterable[Edge]:
     """two cliques of n/2 joined by one edge"""
     _require_size("barbell", n, lambda size: size >= 4 and size % 2 == 0, "an even number from 4")
     half = n // 2
+    _require_few_edges("barbell", n, 2 * math.comb(half, 2) + 1)
     cliques = [*combinations(range(half), 2), *combinations(range(half, n), 2)]
     return [*cliques, (half - 1, half)]
 
@@ -230,6 +261,7 @@ def lollipop(n: int, clique: int = 0) -> Iterable[Edge]:
     clique = clique or (n + 1) // 2
     valid = clique in range(1, n + 1)
     _require_option("lollipop", "clique", clique, valid, f"a whole number from 1 to {n}")
+    _require_few_edges("lollipop", n, math.comb(clique, 2) + n - clique)
     return [*combinations(range(clique), 2), *((i, i + 1) for i in range(clique - 1, n - 1))]
 
 
@@ -238,6 +270,7 @@ def erdos_renyi(n: int, random: Random, p: float | None = None) -> Iterable[Edge
     if p is None:
         p = min(1.0, 2 * math.log(n) / n)
     _require_option("erdos_renyi", "p", p, 0 <= p <= 1, "a probability, 0 to 1")
+    _require_few_pairs("erdos_renyi", n, p)
     return _edges_from_adjacency(random.random(n) < p for _ in range(n))
 
 
@@ -246,6 +279,9 @@ def random_geometric(n: int, random: Random, radius: float | None = None) -> Ite
     if radius is None:
         radius = math.sqrt(2 * math.log(n) / (math.pi * n))
     _require_option("random_geometric", "radius", radius, radius >= 0, "a distance, 0 or more")
+    r = min(radius, 1.0)  # at 1, the share is 97 % already
+    share = math.pi * r**2 - 8 / 3 * r**3 + r**4 / 2  # of pairs in the square that are nearer
+    _require_few_pairs("random_geometric", n, share)
     x, y = random.random((2, n))
     return _edges_from_adjacency(np.hypot(x[i] - x, y[i] - y) <= radius for i in range(n))
 
@@ -260,6 +296,7 @@ def watts_strogatz(n: int, random: Random, degree: int = 4, p: float = 0.1) -> I
     rule = f"an even number of 2 or more, less than the {n} workers"
     _require_option("watts_strogatz", "degree", degree, degree in range(2, n, 2), rule)
     _require_option("watts_strogatz", "p", p, 0 <= p <= 1, "a probability, 0 to 1")
+    _require_few_edges("watts_strogatz", n, n * degree // 2)
     import networkx
 
     edges: Iterable[Edge] = networkx.watts_strogatz_graph(n, degree, p, seed=random).edges
@@ -272,6 +309,7 @@ def random_regular(n: int, random: Random, degree: int = 3) -> Iterable[Edge]:
     _require_option("random_regular", "degree", degree, degree in range(1, n), rule)
     rule = f"even, since degree = {degree} is odd"
     _require_size("random_regular", n, lambda size: size * degree % 2 == 0, rule)
+    _require_few_edges("random_regular", n, n * degree // 2)
     import networkx
 
     if 2 * degree < n:

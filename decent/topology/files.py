@@ -44,17 +44,22 @@ import msgspec
 
 from decent import compat
 from decent.errors import InputError, NewerFormat, TopologyError
-from decent.files import text_files
+from decent.files import limits, text_files
 from decent.files.text_files import normalise_text
 from decent.files.writing import write_atomic
 from decent.inputs import finder, toml, validation
 from decent.topology import tables as table_files
-from decent.topology.edges import LINK_KEYS, Edge
+from decent.topology.edges import LINK_KEYS, Edge, check_size
 from decent.topology.families import FAMILIES, build, family
-from decent.topology.graph import Link, Topology
+from decent.topology.graph import Link, Topology, list_workers
 
 if TYPE_CHECKING:
     import networkx
+
+MAX_BYTES = 256 * limits.MIB
+"""of TOML, GraphML and JSON: about three million edges, which take minutes to read"""
+MAX_TABLE_BYTES = 32 * limits.MIB
+"""of edge lists and matrices, which hold as many edges in fewer bytes"""
 
 
 def get(name: str, n: int | None = None, seed: int = 0, **options: Any) -> Topology:
@@ -85,8 +90,9 @@ def load(path_or_name: str | Path) -> Topology:
     form = FORMS.get(suffix)
     try:
         if form is None:
+            limits.check_file_size(path, MAX_TABLE_BYTES)
             return from_networkx(table_files.read(path))
-        return form.read(path.read_bytes())
+        return form.read(limits.read_bytes(path, MAX_BYTES))
     except OSError as error:
         raise TopologyError(f"{path}: {error.strerror}", remedy="check the path") from None
     except NewerFormat as error:
@@ -210,6 +216,7 @@ def _count_workers(file: _TopologyFile) -> int:
         raise TopologyError(
             "the number of workers is missing", remedy="add workers = 16, say, or list [[worker]]"
         )
+    check_size(file.workers or listed, len(file.edge or ()))
     if file.workers is not None and listed not in (0, file.workers):
         raise TopologyError(
             f"workers = {file.workers}, but the number of [[worker]] tables is {listed}",
@@ -227,7 +234,7 @@ def _edge_ends(k: int, ends: tuple[str | int, str | int], numbers: dict[str | in
             number = numbers.get(normalise_text(end))
         if number is None:
             names = [each for each in numbers if isinstance(each, str)]
-            workers = ", ".join(names) or f"numbers from 0 to {len(numbers) - 1}"
+            workers = list_workers(names) or f"numbers from 0 to {len(numbers) - 1}"
             raise TopologyError(
                 f"edge[{k}].between = {list(ends)}: there is no worker {end!r}; the workers are "
                 f"{workers}",
@@ -361,13 +368,32 @@ def _known_attributes(attributes: Any, kind: type[msgspec.Struct]) -> dict[str, 
     return {key: attributes[key] for key in kind.__struct_fields__ if key in attributes}
 
 
+class _NodeCounter:
+    """The target of an XML parser that counts GraphML's nodes, and refuses deep nesting."""
+
+    def __init__(self) -> None:
+        self.nodes = 0
+        self._depth = 0
+
+    def start(self, tag: str, attributes: dict[str, str]) -> None:
+        self._depth += 1
+        if self._depth > limits.MAX_DEPTH:
+            raise limits.too_deep()
+        if tag.rpartition("}")[2] == "node":
+            self.nodes += 1
+
+    def end(self, tag: str) -> None:
+        self._depth -= 1
+
+
 def from_graphml(data: bytes) -> Topology:
     """Return the topology in the text of a GraphML file, as networkx writes it."""
     import networkx
 
+    counter = _NodeCounter()
+    ElementTree.fromstring(data, ElementTree.XMLParser(target=counter))
     graph = networkx.read_graphml(io.BytesIO(data))
-    listed = sum(1 for _ in ElementTree.fromstring(data).iterfind(".//{*}node"))
-    _check_nodes_listed(graph, listed)
+    _check_nodes_listed(graph, counter.nodes)
     return from_networkx(graph)
 
 
@@ -387,7 +413,7 @@ def from_json(data: bytes) -> Topology:
     """
     import networkx
 
-    parsed = json.loads(text_files.decode(data))
+    parsed = limits.parse_json(text_files.decode(data))
     graph = networkx.node_link_graph(parsed, edges="links" if "links" in parsed else "edges")
     _check_nodes_listed(graph, len(parsed["nodes"]))
     return from_networkx(graph)

@@ -22,13 +22,23 @@ import numpy as np
 from decent.errors import TopologyError
 from decent.files.keys import is_key
 from decent.topology import spectrum
-from decent.topology.edges import Edge, Pairs, as_edges, as_pairs, check_edges, components
+from decent.topology.edges import (
+    Edge,
+    Pairs,
+    as_edges,
+    as_pairs,
+    check_edges,
+    check_size,
+    components,
+)
 from decent.topology.spectrum import Matrix
 
 LARGEST_RATE = 1e15
 """Above this rate, and below its inverse, χ₁ and χ₂ leave the range of floating point."""
 LARGEST_SPECTRUM = 20_000
 """Workers up to which χ₁ and χ₂ take at most a minute, on any graph with few edges."""
+LARGEST_CHI_2_WORK = 10**8
+"""Workers × edges up to which χ₂ takes seconds: it solves a linear system for each worker."""
 LISTED = 8
 """Workers that an error message lists."""
 
@@ -107,6 +117,7 @@ class Topology:
         `rates` and `links` are in the order of `edges`; one number is the rate of all edges.
         """
         pairs = np.sort(as_pairs(edges), axis=1)
+        check_size(n, len(pairs))
         if isinstance(rates, (int, float)):
             rates = [rates] * len(pairs)
         _check_lengths("edge", len(pairs), rates=rates, links=links)
@@ -120,6 +131,7 @@ class Topology:
             raise TopologyError(
                 f"{self.n} workers are too few for a topology", remedy="give 1 or more"
             )
+        check_size(self.n, len(self.edges))
         pairs = as_pairs(self.edges)
         check_edges(self.n, pairs)
         _check_lengths("edge", len(pairs), rates=self.rates, links=self.links)
@@ -218,6 +230,14 @@ class Topology:
         return self.with_rates([scale * each for each in self.rates])
 
 
+def list_workers(names: Sequence[str]) -> str:
+    """Return the first names, and the number of the others, for an error message."""
+    text = ", ".join(names[:LISTED])
+    if len(names) > LISTED:
+        text += f" and {len(names) - LISTED} more"
+    return text
+
+
 def _check_lengths(kind: str, count: int, **columns: Sequence[object] | None) -> None:
     """Raise TopologyError if a column does not have one entry for each edge or worker."""
     for name, column in columns.items():
@@ -280,9 +300,7 @@ def _check_connected(topology: Topology, pairs: Pairs) -> None:
     separate = [topology.name(i) for i in np.flatnonzero(component).tolist()]
     if not separate:
         return
-    workers = ", ".join(separate[:LISTED])
-    if len(separate) > LISTED:
-        workers += f" and {len(separate) - LISTED} more"
+    workers = list_workers(separate)
     kind = "worker" if len(separate) == 1 else "workers"
     raise TopologyError(
         f"the graph is not connected: {kind} {workers} cannot be reached from worker "

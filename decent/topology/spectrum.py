@@ -37,7 +37,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from decent.topology.edges import Edge, Pairs, as_pairs, connected
+from decent.topology.edges import Edge, Pairs, as_pairs, connected, square_matrix
 
 Vector = NDArray[np.float64]
 Matrix = NDArray[np.float64]
@@ -57,7 +57,7 @@ BLOCK = 32
 
 def laplacian(n: int, pairs: Pairs, rates: Vector) -> Matrix:
     """Return the graph's Laplacian Λ, weighted by the edge rates, [n, n]."""
-    matrix = np.zeros((n, n))
+    matrix = square_matrix(n)
     i, j = pairs.T
     matrix[i, j] = matrix[j, i] = -rates
     np.fill_diagonal(matrix, -matrix.sum(axis=1))

@@ -25,7 +25,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from decent.errors import TopologyError
-from decent.topology.edges import Edge, Pairs, as_edges, as_pairs, check_edges, connected
+from decent.topology.edges import (
+    Edge,
+    Pairs,
+    as_edges,
+    as_pairs,
+    check_edges,
+    connected,
+    square_matrix,
+)
 from decent.topology.graph import Topology
 
 Matrix = NDArray[np.float64]
@@ -40,7 +48,7 @@ def metropolis(n: int, edges: Edges) -> Matrix:
     pairs = as_pairs(edges)
     i, j = pairs.T
     degrees = np.bincount(pairs.ravel(), minlength=n)
-    weights = np.zeros((n, n))
+    weights = square_matrix(n)
     weights[i, j] = weights[j, i] = 1 / (1 + np.maximum(degrees[i], degrees[j]))
     weights[np.diag_indices(n)] = 1 - weights.sum(axis=1)
     return weights
@@ -184,6 +192,7 @@ class _OnePeerExponential(Varying):
         return self.n / 2 if self.n > 1 else 0.0
 
     def weights(self, k: int) -> Matrix:
-        weights = np.eye(self.n) / 2
+        weights = square_matrix(self.n)
+        np.fill_diagonal(weights, 0.5)
         weights[np.arange(self.n), self._senders_of_round(k)] += 0.5
         return weights

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -79,3 +80,21 @@ def test_show_a_graph_of_many_workers() -> None:
     assert done.stderr == "computing χ₁ and χ₂ for 1200 workers\n"
     assert "spectral gap λ₂" in done.stdout
     assert len(done.stdout.splitlines()) < 20
+
+
+def test_show_says_what_it_leaves_out() -> None:
+    words = "topology", "show", "star", "-n"
+    assert re.search(r"χ₁ and χ₂ +left out.*--full", decent(*words, "20001").stdout)
+    done = decent(*words, "20000")
+    assert done.stderr == "computing χ₁ for 20000 workers\n"
+    assert re.search(r"slowest mode +1 *\n.*resistance +left out.*--full", done.stdout)
+    shown = json.loads(decent(*words, "20000", "--json").stdout)
+    assert (shown["chi_1"], shown["chi_2"]) == (pytest.approx(1), None)
+
+
+def test_show_computes_everything_if_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("decent.observe.topology.LARGEST_SPECTRUM", 4)
+    words = "topology", "show", "star", "-n", "5"
+    assert "left out" in decent(*words).stdout
+    assert "left out" not in decent(*words, "--full").stdout
+    assert json.loads(decent(*words, "--full", "--json").stdout)["chi_2"] == pytest.approx(0.5)

@@ -173,15 +173,15 @@ def test_missing_files_and_other_types_are_refused(tmp_path: Path) -> None:
         (
             "a.toml",
             "a = " + "[" * 5000 + "]" * 5000,
-            r"a\.toml.*TOML.*nested too",
+            r"a\.toml: nested too deep",
         ),
         (
             "a.toml",
             "workers = " + "9" * 5000,
-            r"a\.toml.*TOML.*Exceeds the limit",
+            r"a\.toml: a number has more than 1,000 digits",
         ),
         ("a.toml", PAIR + "rate = 1e308", r"a\.toml: rate 1e\+308 of edge"),
-        ("a.json", "[" * 100_000, r"a\.json.*RecursionError"),
+        ("a.json", "[" * 100_000, r"a\.json: nested too deep"),
         (
             "a.json",
             '{"nodes": [{"id": "a"}, {"id": "b"}], "edges": [{"source": "a", "target": "c"}]}',

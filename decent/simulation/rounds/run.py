@@ -22,6 +22,7 @@ from decent.simulation.rounds.simulated import Clocks, SimulatedChannel
 from decent.simulation.simulated_run import Costs, Watch
 from decent.simulation.stacked_run import StackedRun
 from decent.topology import Topology, varying
+from decent.topology.edges import check_matrix_size
 from decent.topology.families import is_random
 from decent.topology.varying import Varying
 from decent.worker import codecs
@@ -105,6 +106,8 @@ class RoundsRun(StackedRun):
     """
 
     def __init__(self, config: Config, out: Path | None = None) -> None:
+        if round_names.needs_matrix(config):  # before the data of all workers are created
+            check_matrix_size(config.workers or 0)
         super().__init__(config, out)
         if self.replicas > 1:
             raise ConfigError(

@@ -8,10 +8,12 @@ from typing import Any
 import pytest
 
 import decent
-from decent.errors import ConfigError
+from decent.config import from_dict
+from decent.errors import ConfigError, TopologyError
 from decent.files.records import Summary
 from decent.simulation import round_names
 from decent.simulation.rounds import METHODS
+from decent.simulation.rounds.run import RoundsRun
 from decent.simulation.unused import NOTICE
 
 
@@ -84,3 +86,10 @@ def test_mixing_alone_is_exact_after_log_n_rounds(tmp_path: Path) -> None:
 def test_tracking_without_a_known_curvature_asks_for_its_step(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"method\.step=0\.1"):
         simulate(tmp_path, "method=tracking optimizer.lr=0.1", "digits")
+
+
+@pytest.mark.parametrize("method", ["dpsgd", "choco"])
+def test_too_many_workers_for_a_matrix_are_refused_before_their_data_exist(method: str) -> None:
+    config = from_dict({"workers": 40_000, "method": method, "task": "no such task"})
+    with pytest.raises(TopologyError, match="40,000 workers are too many for a method"):
+        RoundsRun(config)
