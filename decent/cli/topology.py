@@ -46,7 +46,6 @@ def topology() -> None:
 )
 @options.links
 @options.relay
-@click.option("--full", is_flag=True, help="Compute χ₁ and χ₂ even if the graph is very large.")
 @options.as_json
 def show(
     which: str,
@@ -56,7 +55,6 @@ def show(
     step: float,
     link: tuple[str, ...],
     relay_bps: float | None,
-    full: bool,
     as_json: bool,
 ) -> None:
     """Show a topology: a family of graphs such as ring, an included topology, or a file.
@@ -73,7 +71,8 @@ def show(
     """
     from decent.observe import show_busy
     from decent.observe.console import make_console
-    from decent.observe.topology import as_dict, render_topology, slow_figures
+    from decent.observe.topology import as_dict, is_chi_2_slow, render_topology
+    from decent.topology.graph import LARGEST_SPECTRUM
     from decent.topology.links import DEFAULT_LINK, update_link, with_links
     from decent.topology.spectrum import LARGEST_DENSE
 
@@ -81,15 +80,15 @@ def show(
     if link or relay_bps or parameters:
         found = with_links(found, update_link(DEFAULT_LINK, link), relay_bps)
     waiting: AbstractContextManager[object] = nullcontext()
-    left_out = () if full else slow_figures(found)
-    if found.n > LARGEST_DENSE and "chi_1" not in left_out:
-        message = f"computing {'χ₁' if left_out else 'χ₁ and χ₂'} for {found.n} workers"
+    if LARGEST_DENSE < found.n <= LARGEST_SPECTRUM:
+        figures = "χ₁" if is_chi_2_slow(found) and not as_json else "χ₁ and χ₂"
+        message = f"computing {figures} for {found.n} workers"
         waiting = show_busy(make_console(stderr=True), message)
     with waiting:
         if as_json:
-            options.print_result(as_dict(found, parameters, step, full), as_json)
+            options.print_result(as_dict(found, parameters, step), as_json)
         else:
-            options.print_result(render_topology(found, parameters, step, full), as_json)
+            options.print_result(render_topology(found, parameters, step), as_json)
 
 
 @topology.command(short_help="Find the rates that mix fastest.")

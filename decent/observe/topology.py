@@ -33,7 +33,6 @@ MOST_EDGES = 6
 """the most different rates, and edges of the same rate, that are listed"""
 LARGEST_SKETCH = 32
 """the most workers whose matrix of rates is drawn"""
-LEFT_OUT = "left out, since it is slow at this size; add --full"
 SHADES = "░▒▓█"
 FIGURES = {
     "chi_1": "χ₁, slowest mode",
@@ -54,24 +53,19 @@ def mixing_figures(topology: Topology) -> dict[str, float]:
     }
 
 
-def slow_figures(topology: Topology) -> tuple[str, ...]:
-    """Return which of "chi_1" and "chi_2" may take minutes or hours to compute."""
-    if topology.n > LARGEST_SPECTRUM:
-        return "chi_1", "chi_2"
-    if topology.n > MOST_FOR_CHI_2 and topology.n * len(topology.edges) > LARGEST_CHI_2_WORK:
-        return ("chi_2",)
-    return ()
+def is_chi_2_slow(topology: Topology) -> bool:
+    """Return whether χ₂ may take minutes to compute."""
+    return topology.n > MOST_FOR_CHI_2 and topology.n * len(topology.edges) > LARGEST_CHI_2_WORK
 
 
 def render_topology(
-    topology: Topology, parameters: float | None = None, step_s: float = 1.0, full: bool = False
+    topology: Topology, parameters: float | None = None, step_s: float = 1.0
 ) -> RenderableType:
     """Render a topology's statistics and a drawing of its edges.
 
-    With a number of `parameters`, also say how long an exchange of such a model takes. The
-    `slow_figures` are left out, unless `full` is set.
+    With a number of `parameters`, also say how long an exchange of such a model takes.
     """
-    rows = describe_topology(topology, full)
+    rows = describe_topology(topology)
     if parameters is not None:
         taken_s, rate = exchange_times(topology, parameters, step_s)
         rows["duration of an exchange"] = (
@@ -96,7 +90,7 @@ def exchange_times(
     return taken_s, rate
 
 
-def describe_topology(topology: Topology, full: bool = False) -> dict[str, str]:
+def describe_topology(topology: Topology) -> dict[str, str]:
     """Return labels and values of everything that is known about the topology."""
     neighbours = [len(topology.neighbours(i)) for i in range(topology.n)]
     rows = {
@@ -107,14 +101,13 @@ def describe_topology(topology: Topology, full: bool = False) -> dict[str, str]:
         "exchanges on an edge": f"{_format_range(topology.rates)} per step",
         "models sent by a worker": f"{topology.models_per_worker():.4g} per step",
     }
-    left_out = () if full else slow_figures(topology)
-    if "chi_1" in left_out:
-        rows["χ₁ and χ₂"] = LEFT_OUT
+    if topology.n > LARGEST_SPECTRUM:
+        rows["χ₁ and χ₂"] = f"not computed for more than {LARGEST_SPECTRUM:,} workers"
     else:
         rows["spectral gap λ₂"] = f"{topology.spectral_gap:.4g}"
         rows[FIGURES["chi_1"]] = f"{topology.chi_1:.4g}"
-        if "chi_2" in left_out:
-            rows[FIGURES["chi_2"]] = LEFT_OUT
+        if is_chi_2_slow(topology):
+            rows[FIGURES["chi_2"]] = "left out, since it is slow at this size; --json computes it"
         else:
             known = mixing_figures(topology)
             for key in ("chi_2", "accelerated"):
@@ -175,19 +168,15 @@ def draw_rate_matrix(topology: Topology) -> str:
 
 
 def as_dict(
-    topology: Topology, parameters: float | None = None, step_s: float = 1.0, full: bool = False
+    topology: Topology, parameters: float | None = None, step_s: float = 1.0
 ) -> dict[str, Any]:
-    """Return a topology's statistics, workers and edges for JSON; rates are per local step.
-
-    The `slow_figures` are None, unless `full` is set.
-    """
-    left_out = () if full else slow_figures(topology)
-    computable = "chi_1" not in left_out
+    """Return a topology's statistics, workers and edges for JSON; rates are per local step."""
+    computable = topology.n <= LARGEST_SPECTRUM  # of a larger one it may take hours
     found = {
         "family": topology.family,
         "n": topology.n,
         "chi_1": topology.chi_1 if computable else None,
-        "chi_2": None if "chi_2" in left_out else topology.chi_2,
+        "chi_2": topology.chi_2 if computable else None,
         "spectral_gap": topology.spectral_gap if computable and topology.n > 1 else None,
         "models_per_step": topology.models_per_worker(),
         "workers": [topology.name(i) for i in range(topology.n)],

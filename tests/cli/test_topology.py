@@ -84,17 +84,14 @@ def test_show_a_graph_of_many_workers() -> None:
 
 def test_show_says_what_it_leaves_out() -> None:
     words = "topology", "show", "star", "-n"
-    assert re.search(r"χ₁ and χ₂ +left out.*--full", decent(*words, "20001").stdout)
+    assert re.search(r"χ₁ and χ₂ +not computed", decent(*words, "20001").stdout)
     done = decent(*words, "20000")
     assert done.stderr == "computing χ₁ for 20000 workers\n"
-    assert re.search(r"slowest mode +1 *\n.*resistance +left out.*--full", done.stdout)
-    shown = json.loads(decent(*words, "20000", "--json").stdout)
-    assert (shown["chi_1"], shown["chi_2"]) == (pytest.approx(1), None)
+    assert re.search(r"slowest mode +1 *\n.*resistance +left out.*--json", done.stdout)
 
 
-def test_show_computes_everything_if_asked(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("decent.observe.topology.LARGEST_SPECTRUM", 4)
+def test_json_has_the_figure_that_the_table_leaves_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("decent.observe.topology.is_chi_2_slow", lambda topology: True)
     words = "topology", "show", "star", "-n", "5"
     assert "left out" in decent(*words).stdout
-    assert "left out" not in decent(*words, "--full").stdout
-    assert json.loads(decent(*words, "--full", "--json").stdout)["chi_2"] == pytest.approx(0.5)
+    assert json.loads(decent(*words, "--json").stdout)["chi_2"] == pytest.approx(0.5)
