@@ -13,6 +13,7 @@ import tomli_w
 from decent import compat
 from decent.errors import ConfigError
 from decent.files import limits, text_files
+from decent.inputs import toml_mistakes
 from decent.inputs.validation import Table, convert
 
 CURLY_QUOTES = "“”„‘’"
@@ -57,13 +58,15 @@ def read(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path} is a folder", remedy=f"give a TOML file{example}")
     with ConfigError.about(path, remedy="check the path of the TOML file"), limits.naming(path):
         text = text_files.read(path, MAX_BYTES)
-    remedy = "correct this line of the TOML file"
+    remedy = toml_mistakes.advice_for(path, text) or "correct this line of the TOML file"
     if set(text) & set(CURLY_QUOTES):
         remedy = "use straight quotes, \" or ', not curly ones"
     elif "\N{NO-BREAK SPACE}" in text:
         remedy = "replace the non-breaking spaces by ordinary ones"
     with ConfigError.about(path, remedy=remedy), limits.naming(path):
-        return loads(text)
+        data = loads(text)
+    toml_mistakes.warn_of_paths(path, text)
+    return data
 
 
 def loads(text: str) -> dict[str, Any]:
@@ -89,6 +92,8 @@ def apply_setting(data: dict[str, Any], setting: str) -> None:
             raise limits.too_deep()
         value = _parse_value(text)
         limits.check_value(value, depth=len(path) + 1)
+    if value != text:  # it was read as TOML
+        toml_mistakes.warn_of_paths("--set", setting)
     table = data
     for part in path:
         inner = table.setdefault(part, {})
