@@ -12,6 +12,7 @@ those of a worker's own model; measures without a prefix are of a training step.
 from __future__ import annotations
 
 import csv
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
@@ -22,6 +23,10 @@ from decent.files import journal
 from decent.files.run_folder import RunFolder
 from decent.files.writing import replacing_atomically
 from decent.observe.traces import check_run_folder
+
+FORMULA = re.compile(r"""(^|[;\t\n])(?=[\s"]*[=+\-@])""")
+"""the place before a formula; in many countries, spreadsheets also split a line at semicolons"""
+NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?")
 
 
 class Costs(NamedTuple):
@@ -118,6 +123,7 @@ def write_table(file: Path, columns: Sequence[str], rows: Iterable[Sequence[Any]
 
 
 def _without_formula(cell: Any) -> Any:
-    if isinstance(cell, str) and cell.lstrip().startswith(("=", "+", "-", "@")):
-        return f"'{cell}"
-    return cell
+    """Put ' wherever a spreadsheet would find the start of a formula. Numbers stay numbers."""
+    if not isinstance(cell, str) or NUMBER.fullmatch(cell):
+        return cell
+    return FORMULA.sub(r"\1'", cell.replace("\r", "\n"))  # csv may not put quotes around \r
