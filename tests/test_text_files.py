@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from decent import config, topology
 from decent.errors import ConfigError, InputWarning
 from decent.files import keys, text_files
-from decent.launcher.hosts import Host, parse_hosts
+from decent.inputs.host_list import Host, parse_hosts
 
 TEXTS = st.text(st.characters(exclude_categories=["Cs", "Cc"], exclude_characters="\ufeff"))
 MARKED = {

@@ -176,6 +176,7 @@ def launch(
     from decent import execution
     from decent.cli import run
     from decent.files.outputs import new_name
+    from decent.inputs.host_list import parse_hosts
     from decent.launcher import actors, launch, prepare_resume, slurm
     from decent.launcher import hosts as remote
 
@@ -201,7 +202,7 @@ def launch(
         ours, others = ctx.meta[COMMAND_LINE]
         invite = InviteOptions(places, rendezvous, wait_for or 0, maps_port, data)
         ctx.exit(launch_with_invitation(invite, target, own, script, [*ours, *others]))
-    machines = remote.parse_hosts(hosts) if hosts else []
+    machines = parse_hosts(hosts) if hosts else []
     if hosts:
         total = sum(each.workers for each in machines)
         if own.workers not in (None, total):

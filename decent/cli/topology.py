@@ -154,7 +154,7 @@ def measure(hosts: str, seconds: float, out: Path | None, as_json: bool) -> None
       decent topology measure berlin,me@10.0.0.7,oslo -o wan.toml
     """
     from decent.files.outputs import check_file
-    from decent.launcher.hosts import parse_hosts
+    from decent.inputs.host_list import parse_hosts
     from decent.observe.topology import as_dict, render_topology
     from decent.plan.links import measure
     from decent.topology import save

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import os
 import queue
-import re
 import secrets
 import shlex
 import subprocess
@@ -20,12 +19,12 @@ from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import count, takewhile
 from pathlib import Path
-from typing import IO, NamedTuple
+from typing import IO
 
 from decent.errors import ConfigError, RuntimeFault
-from decent.files import text_files
 from decent.files.reminders import reminding
 from decent.files.run_folder import RunFolder
+from decent.inputs.host_list import Host
 from decent.runtime.shared.processes import FAILED, MISUSED
 from decent.system import WINDOWS
 from decent.system.signals import interrupt_self, kill_self
@@ -43,43 +42,6 @@ RESULTS_S = 10.0
 CONFIGURATION_S = 30.0
 """time limit of `ssh -G`, which may run commands of the user's configuration"""
 OPTIONS = ("-o", "BatchMode=yes", "-o", "ServerAliveInterval=15")
-
-
-class Host(NamedTuple):
-    """A host by the name that ssh knows, and how many workers it runs."""
-
-    name: str
-    workers: int
-
-
-def parse_hosts(text: str) -> list[Host]:
-    """Return the hosts in `a:2,me@b:4,c`, or in a file with one host on each line.
-
-    In a file, `b slots=4` is also understood, as MPI writes it, and `b,4` as in a table. Raises
-    ConfigError if the text is invalid, or the file does not exist.
-    """
-    path = Path(text).expanduser()
-    if path.is_file():
-        lines = [line.partition("#")[0].strip() for line in text_files.read(path).split("\n")]
-        text = ",".join(_normalise_host_line(line) for line in lines if line and line[0] != "[")
-    elif "/" in text or path.suffix in (".txt", ".csv", ".ini", ".cfg", ".toml"):
-        raise ConfigError(f"--hosts {text}: there is no such file", remedy="check the path")
-    hosts = []
-    for each in text.split(","):
-        found = re.fullmatch(r"([^\s:,-][^\s:,]*)(?::(\d{1,6}))?", each.strip())
-        if found is None or (found[2] and not int(found[2])):
-            raise ConfigError(
-                f"--hosts {text}: {each!r} is not a host",
-                remedy="write HOST:WORKERS,… such as a:2,b:4, or give a file with one on each line",
-            )
-        hosts.append(Host(found[1], int(found[2] or 1)))
-    return hosts
-
-
-def _normalise_host_line(line: str) -> str:
-    """Convert a line of a host file, such as `b slots=4`, to HOST:WORKERS."""
-    line = re.sub(r"\s+max[_-]slots\s*=\s*\d+", "", line)
-    return re.sub(r"\s+slots\s*=\s*|\s*[,;\t]\s*(?=\d+$)", ":", line)
 
 
 def launch(

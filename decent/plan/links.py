@@ -23,8 +23,8 @@ from torch import nn
 
 import decent
 from decent.errors import ConfigError, RuntimeFault
+from decent.inputs.host_list import Host
 from decent.launcher import hosts
-from decent.launcher.hosts import Host
 from decent.observe.traces import Event, read_events
 from decent.schedule import View
 from decent.topology import Link, Topology

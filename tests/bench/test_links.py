@@ -14,7 +14,7 @@ from cli.conftest import COMMAND, decent
 
 from decent.dev.testbed import Testbed
 from decent.errors import InputError
-from decent.launcher.hosts import parse_hosts
+from decent.inputs.host_list import parse_hosts
 from decent.observe.traces import Event
 from decent.plan.links import measure, read_bandwidths
 from decent.topology import Link, family, load

@@ -79,6 +79,13 @@ def test_only_the_split_for_training_is_read(
         assert pairs_in(rows.find_data("owner/name" if on_hub else str(tmp_path))) == EXPECTED
 
 
+def test_the_first_class_of_a_data_set_is_not_taken_for_false(tmp_path: Path) -> None:
+    data = datasets.Dataset.from_dict({"text": ["a", "b"], "label": [0, 1]})
+    data.cast_column("label", datasets.ClassLabel(names=["cat", "dog"])).save_to_disk(tmp_path)
+    with pytest.warns(InputWarning, match="column 'label'"):
+        assert len(read_samples(tmp_path)) == 2
+
+
 def test_a_file_that_ends_early_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl.gz").write_bytes(gzip.compress(LINES)[:-20])
     with pytest.raises(TaskError, match=r"a\.jsonl\.gz"):
@@ -147,7 +154,7 @@ def test_another_encoding_is_noticed_late_in_a_file(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("suffix", ["jsonl", "json", "csv", "txt"])
 def test_data_are_not_held_in_memory(tmp_path: Path, suffix: str) -> None:
-    texts = [f"{number} " + "word " * 2000 for number in range(3000)]
+    texts = [str(number) + " word" * 2000 for number in range(3000)]
     lines = [json.dumps({"text": text}) for text in texts]
     contents = {"jsonl": "\n".join(lines), "json": f"[{','.join(lines)}]"}
     path = tmp_path / f"a.{suffix}"

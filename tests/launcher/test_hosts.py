@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from decent.errors import ConfigError
 from decent.files.run_folder import RunFolder
-from decent.launcher.hosts import Host, host_address, parse_hosts, reserve_run_folder
+from decent.inputs.host_list import Host
+from decent.launcher.hosts import host_address, reserve_run_folder
 from decent.launcher.hosts import launch as launch_on_hosts
 from decent.launcher.rendezvous import RendezvousAddress
 from launcher import own_methods
@@ -25,28 +25,6 @@ from launcher.test_rounds import check_as_simulated
 
 SERVER = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin")
 Start = Callable[..., subprocess.Popen[str]]
-
-
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ("a", [Host("a", 1)]),
-        ("a:2,me@10.0.0.1:4", [Host("a", 2), Host("me@10.0.0.1", 4)]),
-    ],
-)
-def test_hosts_in_a_line(text: str, expected: list[Host]) -> None:
-    assert parse_hosts(text) == expected
-
-
-def test_hosts_in_a_file(tmp_path: Path) -> None:
-    (tmp_path / "hosts").write_text("# ours\na slots=2\n\nb:3\nc  # the slow one\n")
-    assert parse_hosts(str(tmp_path / "hosts")) == [Host("a", 2), Host("b", 3), Host("c", 1)]
-
-
-@pytest.mark.parametrize("text", ["", "a:0", "a:b", "a,,b", "-oProxyCommand=evil", "a b"])
-def test_invalid_hosts(text: str) -> None:
-    with pytest.raises(ConfigError, match="HOST:WORKERS"):
-        parse_hosts(text)
 
 
 def test_hosts_with_a_common_folder_use_their_own(tmp_path: Path) -> None:

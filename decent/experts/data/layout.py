@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import posixpath
 import re
+import unicodedata
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -20,6 +21,7 @@ from typing import Any, NamedTuple
 
 from decent.experts.data import metadata
 from decent.files import text_files
+from decent.inputs.tables.notes import Notes
 
 SUFFIXES = (
     *(".apng", ".avif", ".bmp", ".dib", ".gif", ".heic", ".heif", ".ico", ".j2k", ".jfif", ".jp2"),
@@ -109,6 +111,7 @@ def annotate_images(
     if in_folders:
         tests = in_folders
     given = [own.label(path) for path in images]
+    _note_odd_labels(images, given, found)
     if all(given):
         labels = given
     elif any(labels):
@@ -156,6 +159,25 @@ def _note_ignored_files(others: Sequence[str], collection: ImageCollection) -> N
     kinds = Counter(_suffix(path) or "without a suffix" for path in others)
     listed = ", ".join(f"{count:,} {kind}" for kind, count in kinds.most_common(SHOWN))
     collection.remarks.append(f"ignored {len(others):,} files that are not images: {listed}")
+
+
+def _note_odd_labels(
+    images: Sequence[str], labels: Sequence[str], collection: ImageCollection
+) -> None:
+    """Add a note for the user if some images lack a label, or two labels look alike."""
+    if any(labels) and not all(labels):
+        collection.remarks.append(
+            f"ignored all given labels, because {labels.count(''):,} images have none, such as "
+            f"{images[labels.index('')]}"
+        )
+        return
+    spellings: dict[str, str] = {}
+    for label in dict.fromkeys(labels):
+        plain = unicodedata.normalize("NFKC", label).casefold().rstrip(".,;")
+        other = spellings.setdefault(plain, label)
+        if other != label:
+            collection.remarks.append(f"the labels {other!r} and {label!r} are two classes")
+            return
 
 
 # folders
@@ -213,7 +235,10 @@ class _CaptionsAndLabels:
                 encoding = guess or encoding
             text = text_files.normalise_text(text_files.decode(texts[path], encoding))
             if posixpath.basename(path) in metadata.FILES:
-                self._rows |= metadata.read(path, text)
+                notes = Notes()
+                self._rows |= metadata.read(path, text, notes)
+                if notes.counts:
+                    found.remarks.append(f"{path} has {notes.describe()}")
             elif _stem(path) not in stems:
                 continue
             elif _suffix(path) == LABEL:
@@ -240,7 +265,8 @@ class _CaptionsAndLabels:
 
     def label(self, path: str) -> str:
         """Return the label that a file or the metadata give an image; empty if there is none."""
-        return self._labels.get(_stem(path)) or str(self._rows.get(path, {}).get("label", ""))
+        row = self._rows.get(path, {})
+        return self._labels.get(_stem(path)) or metadata.cell_as_label(row.get("label"))
 
 
 def _suffix(path: str) -> str:

@@ -6,14 +6,17 @@ them, and as spreadsheets write them.
 
 from __future__ import annotations
 
-import csv
 import json
 import posixpath
-from collections.abc import Iterable, Sequence
-from io import StringIO
+import re
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from decent.errors import TaskError
+from decent.inputs.tables.delimited import TOO_LONG, Table
+from decent.inputs.tables.json_lines import read_json_lines
+from decent.inputs.tables.notes import BadLine, Notes
+from decent.inputs.tables.values import as_structure, column_name, is_blank
 
 FILES = ("metadata.jsonl", "metadata.csv")
 NAME = "file_name"
@@ -28,33 +31,47 @@ REMEDIES = {
     "metadata.csv": f"begin the table with the names of its columns, such as {NAME},text",
     "metadata.jsonl": f'write one line for each image, such as {{"{NAME}": "1.jpg", "text": "a"}}',
 }
+Row = dict[str, Any]
 
 
-def read(path: str, text: str) -> dict[str, dict[str, Any]]:
+def read(path: str, text: str, notes: Notes | None = None) -> dict[str, Row]:
     """Return the rows of a table by the path of their image. `text` is the content of `path`.
 
-    Raises TaskError if there are no names of images.
+    Adds to `notes` what is odd about it. Raises TaskError if it cannot be read as it was meant.
     """
+    notes = notes or Notes()
     here = posixpath.dirname(path)
     name = posixpath.basename(path)
+    parse = _parse_csv if name == "metadata.csv" else _parse_json_lines
+    found: dict[str, Row] = {}
     with TaskError.about(path, remedy=REMEDIES[name]):
-        rows = _parse_csv(text) if name == "metadata.csv" else _parse_json_lines(text)
-        rows = [{column_name(key): each for key, each in row.items()} for row in rows]
-        return {
-            posixpath.normpath(posixpath.join(here, _image_file_name(row))): row for row in rows
-        }
+        try:
+            for line, row in parse(text, notes):
+                file = next((row[each] for each in NAMES if not is_blank(row.get(each))), None)
+                if file is None:
+                    notes.add(f"rows without a {NAME}, which were skipped", line)
+                    continue
+                file = str(file).strip().replace("\\", "/")
+                image = posixpath.normpath(posixpath.join(here, file))
+                found[image] = _merge(found[image], row, line, notes) if image in found else row
+        except BadLine as error:
+            raise TaskError(f"{path}: {error}", remedy=error.remedy) from None
+    return found
 
 
-def _image_file_name(row: dict[str, Any]) -> str:
-    column = next((name for name in NAMES if name in row), None)
-    if column is None:
-        raise ValueError(f"there is no {NAME} in one of the rows")
-    return str(row[column]).strip().replace("\\", "/")
-
-
-def column_name(written: Any) -> str:
-    """Return the name of a column in lower case, with underscores between its words."""
-    return str(written).strip(' "').lower().replace(" ", "_").replace("-", "_")
+def _merge(earlier: Row, row: Row, line: int, notes: Notes) -> Row:
+    """Join two rows about one image: it has the captions of both, and they agree on its label."""
+    labels = {cell_as_label(each.get("label")) for each in (earlier, row)} - {""}
+    if len(labels) > 1:
+        what = f"gives an image a second label: it has {' and '.join(sorted(labels))}"
+        raise BadLine(line, what, "keep one row for each image")
+    merged = earlier | {name: each for name, each in row.items() if not is_blank(each)}
+    captions = [cell_as_caption(each.get(find_captions(each) or "")) for each in (earlier, row)]
+    if all(captions) and captions[0] != captions[1]:
+        notes.add("further rows for an image, whose captions were added to it", line)
+        lines = "\n".join(captions).split("\n")
+        merged[find_captions(merged) or ""] = "\n".join(dict.fromkeys(lines))
+    return merged
 
 
 def find_captions(columns: Iterable[str]) -> str | None:
@@ -66,35 +83,53 @@ def find_captions(columns: Iterable[str]) -> str | None:
     return by_name[known[0]] if known else None
 
 
-def _parse_json_lines(text: str) -> list[dict[str, Any]]:
+def _parse_json_lines(text: str, notes: Notes) -> Iterator[tuple[int, Row]]:
+    """Yield each row with its line, or with 0 if the file is one list."""
+    values: Iterable[tuple[int, Any]]
     if text.lstrip().startswith("["):
-        found: list[dict[str, Any]] = json.loads(text)
-        return found
-    return [json.loads(line) for line in text.split("\n") if line.strip()]
+        values = ((0, value) for value in json.loads(text))
+    else:
+        values = read_json_lines(text.split("\n"), notes)
+    for line, value in values:
+        if not isinstance(value, dict):
+            raise BadLine(line, "is not a JSON object", REMEDIES["metadata.jsonl"])
+        row = {column_name(key): each for key, each in value.items()}
+        if row.keys().isdisjoint(NAMES):
+            raise BadLine(line, f"has no {NAME}", REMEDIES["metadata.jsonl"])
+        yield line, row
 
 
-def _parse_csv(text: str) -> list[dict[str, Any]]:
-    """Return the rows below the line with the names of the columns; lines above it are titles.
-
-    Columns are separated by the sign that is most frequent in that line: some spreadsheets write
-    semicolons.
-    """
-    lines = text.split("\n")
-    for number, line in enumerate(lines):
-        separator = max(",;\t", key=line.count)
-        header = [*map(column_name, line.split(separator))]
-        column = next((name for name in NAMES if name in header), None)
-        if column is not None and (column == NAME or len(header) > 1):
-            below = StringIO("\n".join(lines[number + 1 :]))
-            reader = csv.DictReader(below, header, delimiter=separator, skipinitialspace=True)
-            return [row for row in reader if row[column]]
-    if text.strip():
+def _parse_csv(text: str, notes: Notes) -> Iterator[tuple[int, Row]]:
+    """Yield each row with its line."""
+    if not text.strip():
+        return
+    table = Table(text.split("\n"), NAMES, notes)
+    if not any(name in table.columns for name in NAMES):
         raise ValueError(f"there is no column {NAME}")
-    return []
+    captions = find_captions(table.columns)
+    table.takes_rest = captions == table.columns[-1]
+    for line, cells, is_too_long in table:
+        if is_too_long and captions:
+            remedy = "put captions that have commas or semicolons in double quotes"
+            raise BadLine(line, "has more cells than there are columns", remedy)
+        if is_too_long:
+            notes.add(TOO_LONG, line)
+        row: Row = cells
+        if captions and cells[captions].lstrip().startswith("["):
+            several = as_structure(cells[captions])
+            if isinstance(several, list) and all(isinstance(each, str | None) for each in several):
+                row[captions] = several
+        yield line, row
 
 
 def cell_as_caption(value: Any) -> str:
     """Return a table cell as caption text. A list of captions becomes one line for each."""
     if isinstance(value, Sequence) and not isinstance(value, str):
-        return "\n".join(" ".join(str(each).split()) for each in value)
-    return str(value or "").strip()
+        return "\n".join(" ".join(str(each).split()) for each in value if not is_blank(each))
+    return "" if is_blank(value) else str(value).strip()
+
+
+def cell_as_label(value: Any) -> str:
+    """Return a table cell as the name of a class. pandas writes 3.0 for 3 in a column with gaps."""
+    label = "" if is_blank(value) else str(value).strip()
+    return label.removesuffix(".0") if re.fullmatch(r"-?\d+\.0", label) else label

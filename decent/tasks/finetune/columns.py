@@ -15,10 +15,13 @@ import hashlib
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
 from typing import Any, NamedTuple
 
+from decent.errors import closest_match
 from decent.files import text_files
-from decent.tasks.finetune.rows import CONTINUES, Problems, Row, column_name
+from decent.inputs.tables.values import as_flag, as_structure, column_name, is_blank, is_missing
+from decent.tasks.finetune.rows import CONTINUES, Problems, Row
 
 CONVERSATIONS = ("messages", "conversations", "conversation")
 SYSTEM = ("system", "system_prompt")
@@ -31,9 +34,10 @@ REASONING = ("reasoning_content", "reasoning", "thinking")
 """columns, and fields of messages, with the thoughts before an answer"""
 MARKS = ("weight", "train", "training", "loss")
 """fields of messages that are 0 or false if the message must not be learned"""
-VERDICTS = ("label", "kto_tag")
-"""columns that are false if an answer is bad"""
-KNOWN = (*CONVERSATIONS, *SYSTEM, *QUESTIONS, *DETAILS, *ANSWERS, *TEXTS)
+VERDICTS = ("label", "kto_tag", "weight")
+"""columns that are 0 or false if a row must not be learned"""
+CONTENTS = (*CONVERSATIONS, *QUESTIONS, *DETAILS, *ANSWERS, *TEXTS)
+KNOWN = (*CONTENTS, *SYSTEM, *VERDICTS)
 FOR_TEMPLATE = ("name", "tool_call_id")
 """further fields of messages that chat templates know"""
 ROLES = {
@@ -42,6 +46,7 @@ ROLES = {
     **dict.fromkeys(("observation", "function", "function_response"), "tool"),
 }
 """names of roles → their names in chat templates"""
+USUAL_ROLES = ("system", "user", "assistant", "tool", "developer", "ipython")
 PIECE = 8192
 """the largest number of characters in a piece of a long text"""
 
@@ -110,19 +115,48 @@ class _UnparsedFields:
     """The fields of a data row or chat message that the parser has not consumed yet."""
 
     def __init__(self, row: Mapping[Any, Any]) -> None:
-        self.left = {column_name(name): each for name, each in row.items() if each is not None}
+        self.left = {column_name(name): each for name, each in row.items() if not is_missing(each)}
 
     def take(self, *names: str) -> Any:
         """Pop one of the fields `names`, the first non-empty one if any; None if absent."""
         present = [name for name in names if name in self.left]
-        chosen = next((name for name in present if self.left[name] != ""), None)
-        return self.left.pop(chosen or present[0]) if present else None
+        if len(present) > 1:
+            present = [name for name in present if not is_blank(self.left[name])] or present
+        return self.left.pop(present[0]) if present else None
+
+    def take_filled(self, *names: str) -> Any:
+        """Pop like `take`, but return None for an empty cell."""
+        value = self.take(*names)
+        return None if is_blank(value) else value
+
+    def take_refusal(self, names: Sequence[str]) -> str:
+        """Pop those of the fields `names` that say yes or no; return one that says no, or ""."""
+        refusal = ""
+        for name in names:
+            if name in self.left and (flag := as_flag(self.left[name])) is not None:
+                del self.left[name]
+                if not flag:
+                    refusal = name
+        return refusal
 
     def count_unparsed(self, kind: str, ignored: Problems) -> None:
         """Count the non-empty fields that the parser has not consumed, in `ignored`."""
         ignored.update(
             f"{kind} {name!r}" for name, each in self.left.items() if each not in ("", [])
         )
+
+
+def with_message_lists(row: Row) -> Row:
+    """Parse the questions and answers in a row of a CSV file that are lists of messages."""
+    for name, cell in row.items():
+        if cell.startswith("[{") and (name in QUESTIONS or name in ANSWERS):
+            messages = as_structure(cell)
+            if not (isinstance(messages, list) and all(map(_role_of, messages))):
+                continue
+            # An answer that holds a whole conversation is the text that was asked for.
+            if name in (*QUESTIONS, "chosen") or _role_of(messages[0]) == "assistant":
+                row[name] = messages
+    return row
 
 
 def samples_in_row(row: Row, source: str = "", ignored: Problems | None = None) -> Iterator[Sample]:
@@ -132,14 +166,19 @@ def samples_in_row(row: Row, source: str = "", ignored: Problems | None = None) 
     """
     ignored = Counter() if ignored is None else ignored
     cells = _UnparsedFields(row)
-    if _from_json(cells.left.get("weight")) in (0, 1) and not _from_json(cells.take("weight")):
+    refusal = cells.take_refusal(VERDICTS)
+    if refusal == "weight":
         raise UnusableRow("rows with weight 0")
+    if refusal:
+        raise UnusableRow(f"rows whose {refusal} is false or 0")
     messages = _take_messages(cells)
     if messages is not None:
         yield _conversation_sample(messages, cells, source, ignored)
     else:
         text = cells.take(*TEXTS)
         if text is None:
+            if any(column_name(name) in CONTENTS for name in row):
+                raise UnusableRow("rows whose text, question or answer is missing")
             raise UnusableRow("rows without a known column")
         if not isinstance(text, str) or not text.strip():
             raise UnusableRow("empty texts")
@@ -152,18 +191,18 @@ def samples_in_row(row: Row, source: str = "", ignored: Problems | None = None) 
 
 def _take_messages(cells: _UnparsedFields) -> list[Any] | None:
     """Extract the raw chat messages of a row; None if the row is not a conversation."""
-    messages = _from_json(cells.take(*CONVERSATIONS))
+    messages = as_structure(cells.take_filled(*CONVERSATIONS))
     if messages is not None:
         if not isinstance(messages, list):
             raise UnusableRow("conversations that are not lists of messages")
-        chosen = cells.take("chosen")
+        chosen = cells.take_filled("chosen")
         return messages if chosen is None else [*_masked_from_loss(messages), *_as_messages(chosen)]
-    has_question = any(cells.left.get(name) for name in (*QUESTIONS, *DETAILS))
+    has_question = any(_is_filled(cells.left.get(name)) for name in (*QUESTIONS, *DETAILS))
     is_whole = isinstance(cells.left.get("chosen"), list)  # it may have its question too
     if not ((has_question or is_whole) and cells.left.keys() & ANSWERS):
         return None
     answer = _as_messages(cells.take(*ANSWERS))
-    questions = [each for each in (cells.take(*QUESTIONS), cells.take(*DETAILS)) if each]
+    questions = [*filter(_is_filled, (cells.take(*QUESTIONS), cells.take(*DETAILS)))]
     if len(answer) == 1 and isinstance(answer[0], dict):
         reasoning = cells.take(*REASONING)
         answer = [answer[0] | ({REASONING[0]: reasoning} if reasoning else {})]
@@ -174,6 +213,10 @@ def _take_messages(cells: _UnparsedFields) -> list[Any] | None:
     if not all(isinstance(each, str) for each in questions):
         raise UnusableRow("questions or answers that are not text")
     return [*_history_messages(cells), {"role": "user", "content": "\n\n".join(questions)}, *answer]
+
+
+def _is_filled(value: Any) -> bool:
+    return bool(value) and not is_blank(value)
 
 
 def _as_messages(answer: Any) -> list[Any]:
@@ -194,7 +237,7 @@ def _masked_from_loss(messages: list[Any]) -> list[Any]:
 
 def _history_messages(cells: _UnparsedFields) -> Iterator[Any]:
     """Yield the messages before a question, which are given as pairs or as messages."""
-    history = _from_json(cells.take("history") or [])
+    history = as_structure(cells.take_filled("history") or [])
     if not isinstance(history, list):
         raise UnusableRow("histories that are not lists")
     for each in history:
@@ -209,10 +252,6 @@ def _conversation_sample(
     written: Sequence[Any], cells: _UnparsedFields, source: str, ignored: Problems
 ) -> Sample:
     """Build a sample from raw chat messages, up to the last answer, and the row's other cells."""
-    for name in VERDICTS:
-        verdict = _from_json(str(cells.left.get(name)).lower())
-        if isinstance(verdict, bool) and cells.left.pop(name) is not None and not verdict:
-            raise UnusableRow(f"answers whose {name} is false")
     messages = [_parse_message(each, ignored) for each in written]
     while messages and not messages[-1].is_learned:
         messages.pop()
@@ -224,8 +263,8 @@ def _conversation_sample(
             messages.insert(0, ChatMessage("system", system))
         if messages[0].content == system:
             cells.take(*SYSTEM)
-    variables = _from_json(cells.take("chat_template_kwargs") or {})
-    tools = _from_json(cells.take("tools", "functions") or [])
+    variables = as_structure(cells.take_filled("chat_template_kwargs") or {})
+    tools = as_structure(cells.take_filled("tools", "functions") or [])
     if not (isinstance(variables, dict) and _is_list_of_dicts(tools)):
         raise UnusableRow("tools or chat_template_kwargs that are not JSON objects")
     if tools:
@@ -236,14 +275,36 @@ def _conversation_sample(
 def _role_of(message: Any) -> str:
     """Return the normalised role of a raw chat message; "" if it has none."""
     role = message.get("role") or message.get("from") if isinstance(message, Mapping) else None
-    return ROLES.get(role.lower(), role.lower()) if isinstance(role, str) else ""
+    if not isinstance(role, str):
+        return ""
+    role = role.strip().lower()
+    return ROLES.get(role, role)
+
+
+@lru_cache(maxsize=256)
+def _intended_role(role: str) -> str | None:
+    """Return the role of which `role` seems to be a misspelling, or None."""
+    if any(letter.isdigit() for letter in role):  # one of several speakers
+        return None
+    alike = [each for each in (*USUAL_ROLES, "human", "gpt") if abs(len(each) - len(role)) <= 2]
+    return closest_match(role, alike)
+
+
+def _check_role(role: str, ignored: Problems) -> None:
+    """Raise UnusableRow for a misspelt role. Another unusual one may be known to the template."""
+    if role in USUAL_ROLES:
+        return
+    if intended := _intended_role(role):
+        raise UnusableRow(f"conversations with the role {role!r} in place of {intended!r}")
+    ignored[f"as answers the messages of the unknown role {role!r}"] += 1
 
 
 def _parse_message(written: Any, ignored: Problems) -> ChatMessage:
     if not isinstance(written, Mapping):
         raise UnusableRow("conversations that are not lists of messages")
     cells = _UnparsedFields(written)
-    is_call = cells.take("role", "from") == "function_call"
+    role = _role_of(written)
+    is_call = str(cells.take("role", "from")).strip().lower() == "function_call"
     content = cells.take("content", "value")
     calls = cells.take("tool_calls", "function_call")
     if is_call:
@@ -258,26 +319,27 @@ def _parse_message(written: Any, ignored: Problems) -> ChatMessage:
         content = "".join(texts) if len(texts) == len(parts) else None
     elif content is None and calls:
         content = ""
-    elif isinstance(content, dict) and _role_of(written) == "tool":
+    elif isinstance(content, dict) and role == "tool":
         content = json.dumps(content, ensure_ascii=False)
-    if not _role_of(written) or not isinstance(content, str):
+    if not role or not isinstance(content, str):
         raise UnusableRow("conversations with a message that has no role or no text")
-    marks = [cells.take(name) for name in MARKS if cells.left.get(name) in (0, 1)]
+    _check_role(role, ignored)
+    refusal = cells.take_refusal(MARKS)
     cells.count_unparsed("the messages' field", ignored)
-    is_wanted = all(marks) or _role_of(written) != "assistant"
-    return ChatMessage(_role_of(written), content, fields or None, is_wanted)
+    is_wanted = not refusal or role != "assistant"
+    return ChatMessage(role, content, fields or None, is_wanted)
 
 
 def _parse_tool_calls(written: Any) -> list[Any]:
     """Convert tool calls to the format of transformers, with their arguments as a dict."""
-    calls = _from_json(written)
+    calls = as_structure(written)
     calls = [calls] if isinstance(calls, dict) else calls
     if not _is_list_of_dicts(calls):
         raise UnusableRow("tool calls that are not JSON objects")
     found = []
     for call in map(_normalise_tool, calls):
         function = call["function"]
-        arguments = _from_json(function.get("arguments") or {})
+        arguments = as_structure(function.get("arguments") or {})
         found.append(call | {"function": function | {"arguments": arguments}})
     return found
 
@@ -301,14 +363,6 @@ def _without_none(value: Any) -> Any:
     if isinstance(value, dict):
         return {key: _without_none(each) for key, each in value.items() if each is not None}
     return [*map(_without_none, value)] if isinstance(value, list) else value
-
-
-def _from_json(value: Any) -> Any:
-    """Parse a string, such as a CSV cell, if it is valid JSON; return anything else as it is."""
-    try:
-        return json.loads(value) if isinstance(value, str) else value
-    except ValueError:
-        return value
 
 
 def cut_text(text: str) -> list[str]:

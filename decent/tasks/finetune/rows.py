@@ -11,15 +11,14 @@ CSV are not read by datasets, which needs UTF-8 and refuses a whole file for one
 
 from __future__ import annotations
 
-import csv
 import json
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from itertools import chain, islice
+from io import StringIO
+from itertools import chain
 from pathlib import Path, PurePosixPath
 from typing import Any, TextIO
 
@@ -29,19 +28,16 @@ from decent.errors import TaskError
 from decent.extras import import_extra
 from decent.files import text_files
 from decent.files.text_files import Opener
+from decent.inputs.tables.delimited import TOO_LONG, Table
+from decent.inputs.tables.json_lines import NOT_JSON, read_json_lines
+from decent.inputs.tables.lines import is_table_text
+from decent.inputs.tables.notes import BadLine, Notes
 
 Row = dict[str, Any]
 Problems = Counter[str]
 """what cannot be used, such as "lines that are not JSON", and how often"""
 Data = Path | str
 """a file or folder, or the name of a data set on the hub"""
-SHOWN = 12
-"""the most problems that a message lists"""
-DELIMITERS = ",;\t"
-TITLE_LINES = 20
-"""the number of lines in which the header of a CSV file is searched"""
-LONGEST_CELL = 1 << 30
-"""characters; the csv module allows only 131,072 by default"""
 CHUNK = 1 << 20
 """characters that are read at once"""
 CONTINUES = "decent.continues"
@@ -56,15 +52,7 @@ DESCRIPTIONS = re.compile(r"(readme|licen[cs]e)(\.\w+)?|dataset_infos?\.json", r
 
 def describe_problems(problems: Problems) -> str:
     """Return the most frequent problems with their numbers, such as "empty texts (3)"."""
-    shown = [f"{what} ({count})" for what, count in problems.most_common(SHOWN)]
-    if len(problems) > SHOWN:
-        shown.append(f"and {len(problems) - SHOWN} more")
-    return ", ".join(shown)
-
-
-def column_name(written: Any) -> str:
-    """Return the name of a column in lower case, with underscores between its words."""
-    return re.sub(r"[\s-]+", "_", str(written).strip().lower())
+    return Notes(problems).describe()
 
 
 def find_data(name: str) -> Data:
@@ -96,19 +84,24 @@ def dataset_bytes(data: Data) -> int:
 
 def read_rows(path: Path, problems: Problems) -> Iterator[Row]:
     """Yield the rows of a data file, and count unreadable entries in `problems`."""
-    return (row for _, row in RowReader(problems).read(path))
+    return (row for _, row in RowReader(Notes(problems)).read(path))
 
 
 @dataclass
 class RowReader:
     """Reads the rows of a data set, skipping those for which `keep()` is false.
 
-    Unreadable entries are counted in `problems`. The known `columns` identify a CSV file's header.
+    Unreadable entries are counted in `skipped`, and those that may be misread in `doubts`. The
+    known `columns` identify a CSV file's header, and `from_cells` converts its rows.
     """
 
-    problems: Problems = field(default_factory=Counter)
+    skipped: Notes = field(default_factory=Notes)
     keep: Callable[[], bool] = lambda: True
     columns: Collection[str] = ()
+    from_cells: Callable[[Row], Row] = lambda row: row
+    doubts: Notes = field(default_factory=Notes)
+    line: int = 0
+    """where the latest row begins; 0 if its file does not have a row on each line"""
 
     def read(self, data: Data) -> Iterator[tuple[str, Row]]:
         """Yield each row with its source, the subfolder or file that it comes from."""
@@ -117,9 +110,19 @@ class RowReader:
             return
         for path in self._find_data_files(data):
             source = path.relative_to(data).parts[0] if path != data else path.name
+            self._begin_file("" if path == data else path.relative_to(data).as_posix())
             with TaskError.about(path, remedy="check that this file is complete, or remove it"):
-                for row in self._read_path(path):
-                    yield source, row
+                try:
+                    for row in self._read_path(path):
+                        yield source, row
+                except BadLine as error:
+                    inside = f", {self.skipped.file}" if path.suffix.lower() == ".zip" else ""
+                    raise TaskError(f"{path}{inside}: {error}", remedy=error.remedy) from None
+
+    def _begin_file(self, name: str) -> None:
+        self.skipped.file = name
+        self.doubts.file = name
+        self.line = 0
 
     def _find_data_files(self, root: Path) -> Iterator[Path]:
         """Yield the data files under `root`; a folder from `save_to_disk` is yielded as a whole."""
@@ -137,7 +140,7 @@ class RowReader:
             if any(folder in path.parents for folder in saved):
                 continue
             if has_tables and path != root and DESCRIPTIONS.fullmatch(path.name):
-                self.problems[f"the file {path.name}"] += 1
+                self.skipped.counts[f"the file {path.name}"] += 1
             else:
                 yield path
 
@@ -151,6 +154,7 @@ class RowReader:
             archive = fsspec.filesystem("zip", fo=str(path), skip_instance_cache=True)
             for name in sorted(archive.find("")):
                 if not any(part.startswith((".", "__MACOSX")) for part in name.split("/")):
+                    self._begin_file(name)
                     yield from self._read_file(PurePosixPath(name), partial(archive.open, name))
             archive.close()
         elif suffix in COMPRESSIONS:
@@ -168,8 +172,9 @@ class RowReader:
                 parquet = import_extra("pyarrow.parquet", name.name, "datasets")
                 yield from self._read_arrow_batches(parquet.ParquetFile(file).iter_batches(1000))
                 return
-            if not text_files.is_text(file.read(text_files.SAMPLE)):
-                self.problems[f"files that are not text ({name.suffix or name.name})"] += 1
+            is_text = is_table_text if suffix in TABLES else text_files.is_text
+            if not is_text(file.read(text_files.SAMPLE)):
+                self.skipped.counts[f"files that are not text ({name.suffix or name.name})"] += 1
                 return
         with text_files.open_text(opener, str(name)) as text:
             if suffix in (".jsonl", ".ndjson"):
@@ -177,7 +182,7 @@ class RowReader:
             elif suffix == ".json":
                 yield from self._read_json(text)
             elif suffix in (".csv", ".tsv"):
-                yield from self._read_csv(text)
+                yield from self._read_csv(text, "\t" if suffix == ".tsv" else ",")
             else:
                 yield from self._read_text(text)
 
@@ -188,11 +193,15 @@ class RowReader:
         if isinstance(loaded, dict):
             chosen = next((name for name in loaded if "train" in name), next(iter(loaded)))
             for name in loaded.keys() - {chosen}:
-                self.problems[f"the split {name}"] += len(loaded[name])
+                self.skipped.counts[f"the split {name}"] += len(loaded[name])
             loaded = loaded[chosen]
+        classes = getattr(loaded.features.get("label"), "names", None)
         for start in range(0, len(loaded), 1000):
             kept = [number for number in range(start, len(loaded))[:1000] if self.keep()]
             columns = loaded[kept] if kept else {}
+            if classes and kept:  # the class with the number 0 does not mean "false"
+                names = dict(enumerate(classes))
+                columns["label"] = [*map(names.get, columns["label"])]
             for values in zip(*columns.values(), strict=True):
                 yield dict(zip(columns, values, strict=True))
 
@@ -204,32 +213,30 @@ class RowReader:
     # JSON
 
     def _parse_json_lines(self, lines: Iterable[str]) -> Iterator[Row]:
-        for line in lines:
-            if self.keep() and line.strip():
-                try:
-                    value = json.loads(line)
-                except ValueError:
-                    self.problems["lines that are not JSON"] += 1
-                else:
-                    yield from self._json_value_as_row(value)
+        for line, value in read_json_lines(lines, self.doubts, self.keep):
+            self.line = line
+            if value is NOT_JSON:
+                self.skipped.add("lines that are not JSON", line)
+            else:
+                yield from self._json_value_as_row(value)
 
     def _read_lines_of_json(self, file: TextIO) -> Iterator[Row]:
         """Yield the rows of a JSON Lines file, also if it turns out to be ordinary JSON."""
-        start = file.read(CHUNK).lstrip()
-        if ONE_VALUE.match(start):
+        start = file.read(CHUNK)
+        if ONE_VALUE.match(start.lstrip()):
             yield from self._read_json(file, start)
         else:
-            yield from self._parse_json_lines(chain((start + file.readline()).split("\n"), file))
+            yield from self._parse_json_lines(chain(StringIO(start + file.readline()), file))
 
     def _read_json(self, file: TextIO, start: str = "") -> Iterator[Row]:
-        start = start or file.read(CHUNK).lstrip()
-        if start.startswith("["):
-            values = self._stream_json_array(start[1:], file)
+        start = start or file.read(CHUNK)
+        if start.lstrip().startswith("["):
+            values = self._stream_json_array(start.replace("[", "", 1), file)
         else:
             start += file.readline()
-            first_line, _, rest = start.partition("\n")
+            first_line, _, rest = start.lstrip().partition("\n")
             if rest.strip() and _parse_json_or_none(first_line) is not None:
-                yield from self._parse_json_lines(chain(start.split("\n"), file))
+                yield from self._parse_json_lines(chain(StringIO(start), file))
                 return
             start += file.read()
             content = _parse_json_or_none(start)
@@ -246,17 +253,20 @@ class RowReader:
         decoder = json.JSONDecoder()
         between = re.compile(r"[\s,]*")
         place = 0
+        line = 1  # in which `text` begins
         while True:
             place = between.match(text, place).end()  # type: ignore[union-attr]
             if text.startswith("]", place):
                 return
             try:
                 value, place = decoder.raw_decode(text, place)
-            except ValueError:
+            except ValueError as error:
                 more = file.read(max(CHUNK, len(text) - place))
                 if not more:
-                    self.problems["the rest of JSON lists after a syntax error"] += 1
+                    line += text.count("\n", 0, getattr(error, "pos", place))
+                    self.skipped.add("the rest of JSON lists after a syntax error", line)
                     return
+                line += text.count("\n", 0, place)
                 text = text[place:] + more
                 place = 0
             else:
@@ -268,42 +278,23 @@ class RowReader:
         elif isinstance(value, str):
             yield {"text": value}
         else:
-            self.problems["values that are neither JSON objects nor text"] += 1
+            self.skipped.add("values that are neither JSON objects nor text", self.line)
 
     # other text
 
-    def _read_csv(self, file: TextIO) -> Iterator[Row]:
-        top = [*islice(file, TITLE_LINES)]
-        number, delimiter = self._find_header(top)
-        titles = [line for line in top[:number] if line.strip(f'{DELIMITERS}" \n')]
-        titles = [line for line in titles if not line.lstrip('"').lower().startswith("sep=")]
-        if titles:
-            self.problems["lines above the names of the columns"] += len(titles)
-        is_spaced = bool(top) and f"{delimiter} " in top[number]
-        lines = chain(top[number:], file)
-        with _allowing_long_csv_cells():
-            for row in csv.DictReader(lines, delimiter=delimiter, skipinitialspace=is_spaced):
-                if None in row:
-                    self.problems["rows with more cells than columns"] += 1
-                elif any(row.values()) and self.keep():
-                    yield row
-
-    def _find_header(self, lines: list[str]) -> tuple[int, str]:
-        """Return the number of the line that names the columns, and the delimiter."""
-        declared = re.match(r'"?sep=(.)', lines[0] if lines else "", re.IGNORECASE)
-        delimiters = declared[1] if declared else DELIMITERS
-
-        def count_known_columns(place: tuple[int, str]) -> int:
-            number, delimiter = place
-            [cells] = csv.reader([lines[number][:10_000]], delimiter=delimiter)
-            return len({column_name(cell.strip(' "')) for cell in cells} & {*self.columns})
-
-        places = [(number, each) for number in range(len(lines)) for each in delimiters]
-        best = max(places, key=count_known_columns, default=None)
-        if best is None:
-            return 0, ","
-        number = best[0] if count_known_columns(best) else min(bool(declared), len(lines) - 1)
-        return number, max(delimiters, key=lines[number].count)
+    def _read_csv(self, file: TextIO, delimiter: str) -> Iterator[Row]:
+        table = Table(file, self.columns, self.doubts, delimiter)
+        if table.titles:
+            self.skipped.counts["lines above the names of the columns"] += len(table.titles)
+        for line, cells, is_too_long in table:
+            self.line = line
+            if is_too_long:
+                self.skipped.add(f"{TOO_LONG}, whose text may need quotes", line)
+            elif self.keep():
+                for name, cell in cells.items():
+                    if (cell[:1] == " " or cell[-1:] == " ") and name in self.columns:
+                        self.doubts.add(f"spaces around cells of {name!r}, which were kept", line)
+                yield self.from_cells(cells)
 
     def _read_text(self, file: TextIO) -> Iterator[Row]:
         text = file.read(CHUNK)
@@ -333,15 +324,6 @@ def _rows_in_json(content: Any) -> list[Any]:
     lists = [each for each in content.values() if isinstance(each, list)]
     is_table = len(lists) == 1 and all(isinstance(each, dict) for each in lists[0])
     return lists[0] if is_table else [content]
-
-
-@contextmanager
-def _allowing_long_csv_cells() -> Iterator[None]:
-    before = csv.field_size_limit(LONGEST_CELL)
-    try:
-        yield
-    finally:
-        csv.field_size_limit(before)
 
 
 def _open_compressed(path: Path, compression: str) -> Any:

@@ -11,15 +11,21 @@ import random
 import sqlite3
 import time
 import warnings
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from decent.errors import InputWarning, TaskError
-from decent.tasks.finetune.columns import KNOWN, ChatMessage, Sample, UnusableRow, samples_in_row
-from decent.tasks.finetune.rows import Data, Problems, RowReader, describe_problems
+from decent.tasks.finetune.columns import (
+    KNOWN,
+    ChatMessage,
+    Sample,
+    UnusableRow,
+    samples_in_row,
+    with_message_lists,
+)
+from decent.tasks.finetune.rows import Data, RowReader
 
 SHOW_S = 5.0
 """the time between two messages of progress"""
@@ -34,17 +40,27 @@ class Samples(Sequence[Sample]):
     def __init__(self, samples: Iterator[Sample]) -> None:
         self.sources = set[str]()
         self._database = sqlite3.connect("", check_same_thread=False)  # in a temporary file
-        self._database.execute("CREATE TABLE samples (digest INTEGER, sample TEXT)")
+        self._database.execute("CREATE TABLE samples (digest INTEGER, sample TEXT, whole INTEGER)")
         added = self._database.executemany(
-            "INSERT INTO samples VALUES (?, ?)", self._database_rows(samples)
+            "INSERT INTO samples VALUES (?, ?, ?)", self._database_rows(samples)
         )
         self._length = added.rowcount
         self._database.execute("CREATE INDEX in_order ON samples (digest)")
 
-    def _database_rows(self, samples: Iterator[Sample]) -> Iterator[tuple[int, str]]:
+    def _database_rows(self, samples: Iterator[Sample]) -> Iterator[tuple[int, str, bool]]:
+        is_start = True
         for sample in samples:
             self.sources.add(sample.source)
-            yield sample.digest - 2**63, json.dumps(sample)
+            yield sample.digest - 2**63, json.dumps(sample), is_start and sample.is_end
+            is_start = sample.is_end
+
+    def count_repeats(self) -> int:
+        """Return the number of samples that equal an earlier one, without pieces of long texts."""
+        [[count]] = self._database.execute(
+            "SELECT count(*) - count(DISTINCT sample) FROM samples WHERE whole AND digest IN "
+            "(SELECT digest FROM samples GROUP BY digest HAVING count(*) > 1)"
+        )
+        return int(count)
 
     def __len__(self) -> int:
         return self._length
@@ -69,25 +85,24 @@ def read_samples(
 
     Warns of what is not used. Raises TaskError if nothing can be.
     """
-    problems: Problems = Counter()
     columns: dict[str, None] = {}  # of rows that cannot be used
     draw = random.Random(0).random
-    reader = RowReader(problems, lambda: draw() < share, KNOWN)
+    reader = RowReader(keep=lambda: draw() < share, columns=KNOWN, from_cells=with_message_lists)
 
     def read() -> Iterator[Sample]:
         shown_s = time.perf_counter()
         for number, (source, row) in enumerate(reader.read(root)):
             try:
-                yield from samples_in_row(row, source, problems)
+                yield from samples_in_row(row, source, reader.skipped.counts)
             except UnusableRow as reason:
-                problems[str(reason)] += 1
+                reader.skipped.add(str(reason), reader.line)
                 columns.update(dict.fromkeys(map(str, row)) if len(columns) < 100 else {})
             if time.perf_counter() > shown_s + SHOW_S:
                 shown_s = time.perf_counter()
                 show(f"reading {source}: {number:,} rows so far")
 
     found = Samples(read())
-    reasons = describe_problems(problems)
+    reasons = reader.skipped.describe()
     if not found and share < 1:
         return read_samples(root, 1.0, show)
     if not found:
@@ -101,8 +116,13 @@ def read_samples(
             remedy="name the columns text; messages; prompt and completion; or instruction, input "
             "and output",
         )
-    if problems:
+    if reasons:
         message = f"{Path(root).name}: used {len(found)} texts, but not {reasons}"
+        warnings.warn(message, InputWarning, stacklevel=2)
+    if repeats := found.count_repeats():
+        reader.doubts.counts["repeated texts, which are used each time"] = repeats
+    if reader.doubts.counts:
+        message = f"{Path(root).name} has {reader.doubts.describe()}"
         warnings.warn(message, InputWarning, stacklevel=2)
     return found
 

@@ -1,0 +1,49 @@
+"""What a reader has to tell the user about a table, and where in it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+
+SHOWN = 12
+"""the most notes that a message lists"""
+
+
+class BadLine(ValueError):
+    """A table cannot be read beyond a line. The caller adds the name of the file."""
+
+    def __init__(self, line: int, what: str, remedy: str) -> None:
+        super().__init__(f"line {line} {what}" if line else f"a row {what}")
+        self.remedy = remedy
+
+
+@dataclass
+class Notes:
+    """Kinds of oddities, such as "lines that are not JSON", with their numbers and first places."""
+
+    counts: Counter[str] = field(default_factory=Counter)
+    places: dict[str, str] = field(default_factory=dict)
+    file: str = ""
+    """the file that is being read, if messages do not name it anyway"""
+
+    def add(self, what: str, line: int = 0) -> None:
+        """Count one case of `what`. Lines are counted from 1; 0 is for a row that has no line."""
+        self.counts[what] += 1
+        if what not in self.places:
+            parts = [self.file, f"line {line}" if line else ""]
+            self.places[what] = ", ".join(filter(None, parts))
+
+    def describe(self) -> str:
+        """Return the most frequent kinds, such as "empty texts (3, first in line 7)"."""
+        shown = []
+        for what, count in self.counts.most_common(SHOWN):
+            place = self.places.get(what)
+            if not place:
+                shown.append(f"{what} ({count})")
+            elif count == 1:
+                shown.append(f"{what} (1, in {place})")
+            else:
+                shown.append(f"{what} ({count}, first in {place})")
+        if len(self.counts) > SHOWN:
+            shown.append(f"and {len(self.counts) - SHOWN} more")
+        return ", ".join(shown)
