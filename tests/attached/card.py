@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, TensorDataset
 ME = int(os.environ.get("RANK", 0))
 DEFAULTS = {"sample_s": 0.001, "fixed_s": 0, "new_s": 0, "room": 64, "batch": 64, "epochs": 10}
 DEFAULTS |= {"overflows": 0, "multiple": 1, "shrinks_at": 0, "tells_memory": 0, "pause_s": 0}
-DEFAULTS |= {"spills": 0, "retries": 0, "plain_error": 0}
+DEFAULTS |= {"spills": 0, "retries": 0, "plain_error": 0, "batch_norm": 0, "summed": 0}
 given = (each.split("=") for each in sys.argv[1:])
 card = DEFAULTS | {name: json.loads(f"[{values}]")[: ME + 1][-1] for name, values in given}
 done_s = 0.0
@@ -66,6 +66,8 @@ data = TensorDataset(torch.arange(640), x, x.sum(1, keepdim=True))
 loader = DataLoader(data, card["batch"], shuffle=True)
 assert sum(len(each[0]) for each in loader) == 640, "a pass before the training is whole"
 model = torch.nn.Linear(4, 1)
+if card["batch_norm"]:
+    model.norm = torch.nn.BatchNorm1d(1, affine=False, track_running_stats=False)
 optimizer = torch.optim.SGD(model.parameters(), 0.02)
 scaler = torch.amp.GradScaler("cpu", enabled=card["overflows"] > 0)
 step = 0
@@ -77,7 +79,8 @@ def train_epoch(loader):
     passes.append(iter(loader))  # as a progress bar may do, it keeps a pass that has failed
     for numbers, inputs, targets in passes[-1]:
         queue_step(len(numbers), step)
-        loss = (model(inputs) - targets).square().mean()
+        errors = (model(inputs) - targets).square()
+        loss = errors.sum() / 64 if card["summed"] else errors.mean()
         optimizer.zero_grad()
         scaler.scale(loss * (torch.inf if step < card["overflows"] else 1)).backward()
         scaler.step(optimizer)

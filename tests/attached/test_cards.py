@@ -82,6 +82,13 @@ def test_a_small_card_takes_a_small_part(project: Project, rooms: tuple[int, int
     assert project.run.summary["notices"] == []
 
 
+def test_a_card_with_room_for_only_the_smallest_part_measures_a_summed_loss(
+    project: Project,
+) -> None:
+    train(project, "batch=16 room=64,9 batch_norm=1 summed=1 epochs=3 sample_s=0.005")
+    assert "decent assumes" not in project.run.log(0) + project.run.log(1)
+
+
 def test_a_small_fast_card_takes_as_much_as_its_memory_allows(project: Project) -> None:
     fast, _ = train(project, "room=48,64 tells_memory=1 sample_s=0.002,0.006 epochs=5")
     assert 40 <= max(sizes(fast)) <= 48

@@ -479,9 +479,7 @@ class LoaderPass:
         bounds = steps.bounds_of_batch(max(steps.step, self.began_at + number // per_step))
         if number != self._other_size_at:
             return bounds
-        if self._loaders.fitting:
-            return bounds._replace(high=bounds.high - bounds.share / 4)
-        return WHOLE
+        return bounds.shrunk(self.source.size) if self._loaders.fitting else WHOLE
 
     def _next_sampled_batch(self) -> Any:
         if self._loads_again and self._batch_slice(self._given).share < 1:

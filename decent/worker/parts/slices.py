@@ -39,6 +39,15 @@ class BatchSlice(NamedTuple):
         start = max(0, min(start, stop - least))
         return slice(start * self.unit, count if stop == units else stop * self.unit)
 
+    def shrunk(self, count: int) -> BatchSlice:
+        """Return about three quarters of this slice of `count` items, even below `least`.
+
+        Two items stay together if one is too few, as it is for batch norm.
+        """
+        size = len(range(count)[self.to_indices(count)])
+        smaller = 3 * size // 4 // self.unit * self.unit
+        return self._replace(high=self.low, least=max(smaller, min(self.least, 2)))
+
 
 WHOLE = BatchSlice()
 NOTHING = BatchSlice(0.0, 0.0)

@@ -95,6 +95,11 @@ class TermHistory:
             self._reference = max(known, reading, key=lambda each: each.samples)
 
     @property
+    def awaits_growth(self) -> bool:
+        """True after the first comparison, because `seems_sum` needs a second one."""
+        return len(self._growths) == 1 and not self._is_settled
+
+    @property
     def seems_sum(self) -> bool:
         """True if the values of a loss suggest that its only, unclear term is a sum.
 

@@ -160,7 +160,7 @@ class LossTracker:
             # On a single sample, a script may use operations that no other size has.
             if size > 1 and not terms.are_alike:
                 self.is_unclear = True
-            else:
+            elif not history.awaits_growth:
                 why = OPAQUE if history.is_opaque or history.has_one_size else VARIES
                 kind, other = ("sum", "mean") if self._power(history, terms) else ("mean", "sum")
                 self._name(ASSUMED.format(why=why, kind=kind, other=other))
