@@ -54,12 +54,13 @@ def test_rejected_rows_are_not_learned(
     rows = [
         {"prompt": "a", "completion": "bad", column: no},
         {"prompt": "b", "completion": "good", column: yes},
-        {"text": "bad", column: no},
+        {"text": "of class 0", column: no},
     ]
     learned, said = read(save(tmp_path, suffix, rows))
-    assert learned == ["good"]
+    is_weight = column == "Weight"
+    assert learned == (["good"] if is_weight else ["good", "of class 0"])
     assert column.lower() in said
-    assert "0 (2" in said
+    assert f"0 ({2 if is_weight else 1}" in said
 
 
 @pytest.mark.parametrize("no", [0, 0.0, False, "0", "false", "No"])

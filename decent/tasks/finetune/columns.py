@@ -34,10 +34,12 @@ REASONING = ("reasoning_content", "reasoning", "thinking")
 """columns, and fields of messages, with the thoughts before an answer"""
 MARKS = ("weight", "train", "training", "loss")
 """fields of messages that are 0 or false if the message must not be learned"""
-VERDICTS = ("label", "kto_tag", "weight")
-"""columns that are 0 or false if a row must not be learned"""
+WEIGHT = "weight"
+"""the column that is 0 or false if a row must not be learned"""
+VERDICTS = ("label", "kto_tag")
+"""columns that are 0 or false if an answer is bad. Next to a plain text, a label is its class"""
 CONTENTS = (*CONVERSATIONS, *QUESTIONS, *DETAILS, *ANSWERS, *TEXTS)
-KNOWN = (*CONTENTS, *SYSTEM, *VERDICTS)
+KNOWN = (*CONTENTS, *SYSTEM, WEIGHT, *VERDICTS)
 FOR_TEMPLATE = ("name", "tool_call_id")
 """further fields of messages that chat templates know"""
 ROLES = {
@@ -166,13 +168,12 @@ def samples_in_row(row: Row, source: str = "", ignored: Problems | None = None) 
     """
     ignored = Counter() if ignored is None else ignored
     cells = _UnparsedFields(row)
-    refusal = cells.take_refusal(VERDICTS)
-    if refusal == "weight":
+    if cells.take_refusal([WEIGHT]):
         raise UnusableRow("rows with weight 0")
-    if refusal:
-        raise UnusableRow(f"rows whose {refusal} is false or 0")
     messages = _take_messages(cells)
     if messages is not None:
+        if refusal := cells.take_refusal(VERDICTS):
+            raise UnusableRow(f"answers whose {refusal} is false or 0")
         yield _conversation_sample(messages, cells, source, ignored)
     else:
         text = cells.take(*TEXTS)
