@@ -62,6 +62,7 @@ class Comparison:
         self.project = project
         self.alone = Work(project.folder / "alone")
         self.together = Work(project.folder / "together")
+        self.margin = MARGIN
         self._script = script
         self._python = python
         shutil.copy(TOY, project.folder)
@@ -103,12 +104,12 @@ class Comparison:
         self.check_loss()
 
     def check_loss(self) -> None:
-        """Check that no worker's error exceeds that of the one run alone by `MARGIN`."""
+        """Check that no worker's error exceeds that of the one run alone by the `margin`."""
         together = max(self.together.noted("loss"), key=lambda loss: (math.isnan(loss), loss))
         alone = max(self.alone.noted("loss"))
         excess = math.sqrt(together) - math.sqrt(alone)
         print(f"excess error: {excess:+.3f}")
-        assert excess < MARGIN, f"the loss is {together}, and alone {alone}"
+        assert excess < self.margin, f"the loss is {together}, and alone {alone}"
 
     def check_divided(self, workers: int) -> None:
         """Check that the workers have read what the script reads alone, each its part."""
