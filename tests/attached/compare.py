@@ -22,7 +22,13 @@ from attached.alone import run_in_fork
 
 TOY = Path(__file__).with_name("toy.py")
 MARGIN = 0.1
-"""for the root of the mean squared error, which is about 2 for an untrained model."""
+"""for the root of the mean squared error, which is about 2 for an untrained model.
+
+The workers begin with the weights and the order of samples of the run alone, so that is their
+reference. With five times as many busy processes as cores, the excess was below 0.04 in 71 of 72
+runs, and 0.21 in one. So even then a false alarm has a chance of only 1 to 2 %. `pytest -rP` shows
+each excess.
+"""
 
 
 class Work:
