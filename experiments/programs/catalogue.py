@@ -52,7 +52,8 @@ class Program(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     metric: Metric
     model: str = ""
     """a pretrained model on Hugging Face"""
-    is_contrastive: bool = False
+    whole_because: str = ""
+    """the harm of dividing its batches, if they have to stay whole"""
 
     def files(self) -> dict[str, str]:
         """Return the text of each script or file of settings that the command names."""

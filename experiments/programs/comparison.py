@@ -47,9 +47,9 @@ class Comparison(msgspec.Struct):
             faults.append(f"files are missing: {', '.join(missing)}")
         if added := sorted({*together.files} - {*self.alone.files}):
             faults.append(f"there are more files than alone: {', '.join(added)}")
-        if self.is_divided and program.is_contrastive:
-            faults.append("it is divided, so its contrastive loss has fewer negatives")
-        if not self.is_divided and not program.is_contrastive:
+        if self.is_divided and program.whole_because:
+            faults.append(f"it is divided, so {program.whole_because}")
+        if not self.is_divided and not program.whole_because:
             work = f"the workers trained on {self.relative_work:.2f} times the samples of one"
             faults.append(f"it is not divided: {'; '.join([work, *together.whole_because])}")
         return faults + self._check_metric(program)

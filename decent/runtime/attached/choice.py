@@ -10,9 +10,8 @@ from typing import Any, NamedTuple
 from torch import nn
 
 from decent.runtime.attached.loaders import LoaderUsage
+from decent.runtime.attached.losses.batch_norm import LEAST_FOR_FLAT_NORM, LEAST_FOR_NORM
 
-LEAST_FOR_NORM = 8
-"""samples for batch norm; with fewer, its statistics are too noisy"""
 FINE = 4
 """With so many accumulated batches for each worker, these are divided in any case."""
 COUPLED = "the loss compares the samples of a batch with each other"
@@ -73,7 +72,7 @@ class StepSplit(NamedTuple):
         """Explain to the user how the steps are divided, or why they are not."""
         if self.way is not SplitMode.NOTHING:
             contract = CONTRACT.format(workers=workers)
-            if self.least == LEAST_FOR_NORM:
+            if self.least >= LEAST_FOR_NORM:
                 contract += ". Batch norm sees only these samples too"
             return f"the workers divide {self.way.value} ({self.items}). {contract}"
         return (
@@ -128,6 +127,9 @@ def _choose_batch_split(sources: Sequence[LoaderUsage], has_batch_norm: bool) ->
         return whole_batches("a batch has groups of equal samples")
     if because := why_loss_needs_whole(sources):
         return whole_batches(because)
-    if has_batch_norm and size < 2 * LEAST_FOR_NORM:
+    least = LEAST_FOR_NORM if has_batch_norm else 1
+    if has_batch_norm and any(each.losses.has_flat_norm for each in sources):
+        least = LEAST_FOR_FLAT_NORM
+    if size < 2 * least:
         return whole_batches(f"a part of a batch of {size} samples is too small for batch norm")
-    return StepSplit(SplitMode.BATCH, size, LEAST_FOR_NORM if has_batch_norm else 1)
+    return StepSplit(SplitMode.BATCH, size, least)

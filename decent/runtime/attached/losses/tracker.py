@@ -7,6 +7,7 @@ from functools import partial
 
 from torch import Tensor
 
+from decent.runtime.attached.losses.batch_norm import has_flat_norm
 from decent.runtime.attached.losses.coupling import couples_samples
 from decent.runtime.attached.losses.empty import EmptyParts
 from decent.runtime.attached.losses.history import TermHistory
@@ -52,6 +53,8 @@ class LossTracker:
         """whether parts may change the balance between the terms of a loss"""
         self.differences: list[str] = []
         """between the parts and the whole batch, for the user"""
+        self.has_flat_norm = False
+        """see `batch_norm`"""
         self._stated = stated
         self._batches = 0
         self._histories: dict[Hashable, TermHistory] = {}
@@ -76,6 +79,8 @@ class LossTracker:
         the whole batch would be larger.
         """
         self._batches += not call
+        if self._batches == 1:
+            self.has_flat_norm |= has_flat_norm(loss, size)
         call = min(call, CALLS - 1)
         terms = Terms(loss)
         if not terms.groups or whole < 2:
