@@ -7,12 +7,16 @@ No sample is loaded, because that may be random, take long, or open files before
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import PurePath
 from typing import Any
 
 import numpy as np
 from torch import Tensor
-from torch.utils.data import Subset, TensorDataset
+from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
 from decent.config import Config
 
@@ -20,6 +24,8 @@ ROWS = 16
 """the approximate number of samples that go into a fingerprint"""
 VALUES = 8
 """the approximate number of values that are taken from each sample"""
+DEPTH = 4
+"""how many data sets that wrap each other are searched for their samples"""
 
 
 def declared_fingerprint(config: Config, worker: int) -> int:
@@ -44,6 +50,58 @@ def fingerprint(data: Any) -> int:
     rows = range(0, len(data), max(1, len(data) // ROWS))
     words = [str(len(data)), *(word for row in rows for word in _row_as_strings(data, row))]
     return 1 + int.from_bytes(hashlib.blake2b(" ".join(words).encode(), digest_size=6).digest())
+
+
+def fingerprint_of_attributes(data: Any) -> int:
+    """Hash a few rows of the arrays, lists and tables that a data set of any class holds.
+
+    This sees more than `fingerprint`, but an attribute may be a cache, which differs between
+    workers with the same data. So it is only a reason for a warning.
+    """
+    words = " ".join(_attributes_as_strings(data, DEPTH)).encode(errors="replace")
+    return int.from_bytes(hashlib.blake2b(words, digest_size=6).digest())
+
+
+def _attributes_as_strings(data: Any, depth: int) -> Iterator[str]:
+    with suppress(Exception):  # `len` runs code of the script
+        rows = range(0, len(data), max(1, len(data) // ROWS))
+        is_table = type(data).__module__.startswith("pandas")
+        if is_table or type(data) in (list, tuple, Tensor, np.ndarray):
+            samples = data.iloc[[*rows]].to_numpy() if is_table else [data[row] for row in rows]
+            if not any(each is None for each in samples):  # as in a cache that is being filled
+                yield from (word for each in samples for word in _sample_as_strings(each))
+        elif type(data).__module__ == "datasets.arrow_dataset" or type(data) is Subset:
+            yield str(fingerprint(data))
+        elif depth:
+            for each in _parts_of(data):
+                yield from _attributes_as_strings(each, depth - 1)
+
+
+def _parts_of(data: Any) -> Iterator[Any]:
+    """Yield the data sets that `data` joins, or what it holds with a row for each sample."""
+    if isinstance(data, ConcatDataset):
+        yield from data.datasets
+        return
+    for value in vars(data).values():
+        is_group = isinstance(value, dict | tuple) and len(value) != len(data)
+        values = value.values() if isinstance(value, dict) else value
+        for each in islice(values, VALUES) if is_group else [value]:
+            with suppress(Exception):
+                if isinstance(each, Dataset) or len(each) == len(data):
+                    yield each
+
+
+def _sample_as_strings(value: Any) -> Iterator[str]:
+    """Yield a sample's numbers and texts; of a path only the file's name."""
+    if isinstance(value, np.ndarray) and value.dtype.kind in "OU":
+        value = value.reshape(-1)[:VALUES].tolist()
+    if isinstance(value, str | PurePath):
+        yield re.split(r"[/\\]", str(value))[-1]
+    elif isinstance(value, list | tuple | dict):
+        for each in islice(value.values() if isinstance(value, dict) else value, VALUES):
+            yield from _sample_as_strings(each)
+    else:
+        yield from _rounded_numbers(value.item() if isinstance(value, np.generic) else value)
 
 
 def _row_as_strings(data: Any, row: int) -> Iterator[str]:

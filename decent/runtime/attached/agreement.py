@@ -16,9 +16,18 @@ REMEMBERED = 1024
 """steps by which a peer may lag, and still be compared"""
 SAME_FOR = 16
 """steps for which whole batches may be the same, apart from those that were loaded in advance"""
+BATCH_DIGESTS = 2**33
+DATA_DIGESTS = 2**20
+"""`StepFacts.batch` holds one digest of each kind: that of the batch in its lower bits"""
 OTHER_BATCH = (
     "the workers have different batches at the same step, so some samples are used twice, and "
-    "others not at all. Give the sampler a fixed seed, and let no worker skip batches by itself"
+    "others not at all. If the sampler holds a random split, validation results may be too good. "
+    "Give it a fixed seed, and let no worker skip batches by itself"
+)
+OTHER_DATA = (
+    "the workers have different training sets. If they come from a random split of the same data, "
+    "each worker trains on the others' validation samples, and validation results are too good. "
+    "Give the split a fixed seed. If the data are meant to differ, use --set work.data=private"
 )
 SAME_BATCH = (
     "the workers train on the same samples, so the further ones do not help. Load the batches with "
@@ -36,18 +45,23 @@ OTHER_NUMBERS = (
     "the workers have drawn different random numbers between two passes. They now get a common "
     "seed after each pass, so later draws differ from those alone"
 )
+NEVER_REPAIRED = OTHER_BATCH, OTHER_DATA, SAME_BATCH
 
 
 class StepAgreement:
-    """Compares the steps of worker `me` with those that its peers report."""
+    """Compares the steps of worker `me` with those that its peers report.
 
-    def __init__(self, me: int) -> None:
+    `data` is a digest of its training set; 0 if that is unknown or private.
+    """
+
+    def __init__(self, me: int, data: int = 0) -> None:
         self.latest: StepFacts | None = None
         self.rate_factor = 1.0
         """turns this worker's learning rate into that of the first worker"""
         self.diverged = set[int]()
         """the positions in `StepFacts.numbers` that have differed"""
         self._me = me
+        self._data = data % DATA_DIGESTS
         self._own: dict[int, StepFacts] = {}
         self._heard: dict[int, int] = {}  # each peer's latest step
         self._waiting = defaultdict[int, deque[StepFacts]](lambda: deque(maxlen=REMEMBERED))
@@ -55,6 +69,7 @@ class StepAgreement:
 
     def record(self, facts: StepFacts) -> None:
         """Remember a step of this worker."""
+        facts = facts._replace(batch=self._data * BATCH_DIGESTS + facts.batch)
         self.latest = facts
         self._own[facts.step] = facts
         if len(self._own) > REMEMBERED:
@@ -88,7 +103,10 @@ class StepAgreement:
     def _compare_batches(
         self, worker: int, ours: StepFacts, theirs: StepFacts, is_whole: bool, ahead: int
     ) -> list[str]:
-        if not (ours.batch and theirs.batch):
+        data = {each.batch // BATCH_DIGESTS for each in (ours, theirs)}
+        if len(data) > 1:
+            return [] if 0 in data else [OTHER_DATA]
+        if not (ours.batch % BATCH_DIGESTS and theirs.batch % BATCH_DIGESTS):
             return []
         if (ours.batch == theirs.batch) != is_whole:
             self._wrong_since.pop(worker, None)

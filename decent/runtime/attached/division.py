@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from decent.errors import ConfigError
 from decent.files.worker_log import say
-from decent.learning.fingerprint import fingerprint, private_fingerprint
+from decent.learning.fingerprint import fingerprint, fingerprint_of_attributes, private_fingerprint
 from decent.runtime.attached import agreement, choice, limits
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode, StepSplit
 from decent.runtime.attached.gossip import KEPT, AttachedGossip
@@ -88,6 +88,7 @@ class StepDivision:
         self._room = 0  # the samples that fit on a card that has spilled
         self._spilled_at = 0  # the step
         self._looked_s = -math.inf  # at its memory
+        self._data_digest = 0  # see `StepAgreement`
         self._told_s = -math.inf
         self._sizes: tuple[int, ...] = ()  # of the parts in the latest step
         self._said = set[str]()
@@ -193,6 +194,8 @@ class StepDivision:
             self._gossip.set_data(private_fingerprint(self._world.me))
         elif sources and isinstance(sources[0].dataset, Sized):
             self._gossip.set_data(fingerprint(sources[0].dataset))
+            if self._world.config.work.data != "private":
+                self._data_digest = fingerprint_of_attributes(sources[0].dataset)
 
     @property
     def _lacks_memory(self) -> bool:
@@ -259,7 +262,7 @@ class StepDivision:
             text = f"attached to {self._framework.name}; {text}"
         say(f"worker {world.me}: {text}")
         self.choice = chosen
-        self.agreement = agreement.StepAgreement(world.me)
+        self.agreement = agreement.StepAgreement(world.me, self._data_digest)
         self._told_s = -math.inf
 
     def _take_whole_batches(self, because: str) -> None:
@@ -298,7 +301,7 @@ class StepDivision:
         if text not in self._said:
             self._said.add(text)
             say(f"worker {self._world.me}, step {self._positions.step}: {text}")
-            if warns or text in (agreement.OTHER_BATCH, agreement.SAME_BATCH):  # never repaired
+            if warns or text in agreement.NEVER_REPAIRED:
                 self._gossip.warn(text)
 
     def _explain_parts(self) -> None:
@@ -382,6 +385,8 @@ class StepDivision:
             agreement.check_jobs(self._world.me, self._job, gossip.jobs_to_match())
         for text in self.agreement.compare(peers, own.is_whole, self._chooser.ahead):
             self._say_once(text)
+        if self._data_digest and gossip.peers_with_other_data():
+            self._say_once(agreement.OTHER_DATA)
         self._loaders.numbers.diverged.update(GENERATORS[k] for k in self.agreement.diverged)
 
     def mean_over_workers(self, value: float) -> float:

@@ -2,6 +2,7 @@
 
 A global generator that the steps use, as for dropout, gets a seed of this worker during each pass.
 Afterwards the script has its *common* state back, so that all workers draw the same splits.
+The same goes for generators without a seed (see `unseeded`); the system gives their own seeds.
 
 Samplers get torch's numbers from a seed that follows from the step. So the workers agree on the
 samples even if only one of them has evaluated, which draws a number. The common state skips as many
@@ -14,7 +15,7 @@ import random
 import zlib
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,6 +23,7 @@ import torch
 from torch import Tensor
 from torch.utils import data
 
+from decent.runtime.shared.unseeded import CREATED, SEEDS, seed_from_system
 from decent.runtime.training_process.seeding import set_seeds
 from decent.schedule import stream
 
@@ -58,6 +60,11 @@ TORCH = Generator(
     torch.get_rng_state, torch.set_rng_state, torch.default_generator.manual_seed, _digest_of_torch
 )
 GENERATORS = PYTHON, NUMPY, TORCH
+COMMON_SEEDS = Generator(SEEDS.get_state, SEEDS.set_state, SEEDS.restart, lambda s: s[1].total())
+UNSEEDED = (
+    COMMON_SEEDS._replace(seed=lambda _: SEEDS.restart(None)),
+    Generator(CREATED.get_state, CREATED.set_state, lambda _: CREATED.reseed(), CREATED.digest),
+)
 
 
 def draws_only_at_start(sampler: object) -> bool:
@@ -67,8 +74,9 @@ def draws_only_at_start(sampler: object) -> bool:
     """
     if type(sampler) is data.BatchSampler:
         sampler = sampler.sampler
-    is_global = getattr(sampler, "generator", None) is torch.default_generator
-    return type(sampler) in PLAIN_SAMPLERS and not is_global
+    generator = getattr(sampler, "generator", None)
+    is_plain = type(sampler) in PLAIN_SAMPLERS
+    return is_plain and generator is not torch.default_generator and generator not in CREATED
 
 
 class RandomStream:
@@ -115,6 +123,7 @@ class RandomNumbers:
         self.diverged = set[Generator]()
         """those whose common states differ between workers; they get a new seed after each pass"""
         self._common: dict[Generator, Any] = {}  # empty between passes
+        self._drawn = set[Generator]()  # from which the script has drawn before a sampler did
         self._trainings = 0
 
     def _seed_for(self, *names: str | int) -> int:
@@ -124,22 +133,27 @@ class RandomNumbers:
         """Forget which generators the steps of an earlier training have used."""
         self._trainings += 1
         self.used = set()
+        self._drawn = set()
 
     def enter_pass(self, step: int) -> None:
         """Give the steps numbers of this worker, from `step` on."""
         if self._common or self.seed is None:
             return
-        self._common = {each: each.get_state() for each in GENERATORS}
+        CREATED.update()
+        self._common = {each: each.get_state() for each in (*GENERATORS, *UNSEEDED)}
         first, second, third = (int(each.digest(self._common[each])) for each in GENERATORS)
         self.digests = first % 2**16, second % 2**16, third % 2**16
         _seed(self.used, self._seed_for("worker", self.me, step))
 
     def notice_use(self, step: int) -> None:
         """Give this worker's own seed to each generator that has been used in this pass."""
-        for each, state in self._common.items():
-            if each not in self.used and each.digest(each.get_state()) != each.digest(state):
-                self.used.add(each)
-                each.seed(self._seed_for("worker", self.me, step))
+        for each in (self._drawn | self._find_drawn()) - self.used:
+            self.used.add(each)
+            each.seed(self._seed_for("worker", self.me, step))
+
+    def _find_drawn(self) -> set[Generator]:
+        unused = self._common.keys() - self.used
+        return {g for g in unused if g.digest(g.get_state()) != g.digest(self._common[g])}
 
     def leave_pass(self, step: int) -> None:
         """Give the script the common numbers back."""
@@ -147,11 +161,13 @@ class RandomNumbers:
             for each in self.used:
                 each.set_state(self._common[each])
             self._common = {}
-            _seed(self.diverged, self._seed_for("all", step))
+            self._drawn = set()
+            _seed({*self.diverged, COMMON_SEEDS}, self._seed_for("all", step))
 
     @contextmanager
     def in_common(self) -> Iterator[None]:
         """Let the block draw common numbers, also during a pass."""
+        self._drawn |= self._find_drawn()
         common = self._common
         self._common = {}
         own = self.used & common.keys()
@@ -170,7 +186,7 @@ class RandomNumbers:
         if self.seed is None:
             return None
         generators = GENERATORS if is_stream or self.is_seeded_by_rank else {TORCH, *self.diverged}
-        return RandomStream(self._seed_for("sampler", step, number), generators)
+        return RandomStream(self._seed_for("sampler", step, number), {*generators, COMMON_SEEDS})
 
     @contextmanager
     def sampling(self, numbers: RandomStream) -> Iterator[None]:
@@ -215,11 +231,14 @@ class SeedLoaderProcess:
 
     worker: int
     of_script: Callable[[int], None] | None
+    unseeded: list[Any] = field(default_factory=CREATED.find)  # pickled along with the data set
 
     def __call__(self, number: int) -> None:
         info: Any = data.get_worker_info()
         object.__setattr__(info, "seed", self._vary(info.seed))  # which is otherwise read-only
         set_seeds(info.seed, info.seed, info.seed)
+        SEEDS.restart(None)
+        seed_from_system(self.unseeded)
         if self.of_script is not None:
             self.of_script(number)
             for each in GENERATORS:  # it may have set fixed seeds

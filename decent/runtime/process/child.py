@@ -237,6 +237,7 @@ def _run_as_main(here: World, threads: WorkerThreads) -> None:
     script = attaching.attach(here)
     set_environment(here, is_attached=script is not None)
     if script is not None:
+        seeding.seed_unseeded_generators(here)
         replace_launchers()
         atexit.register(script.turns.announce_script_ended)
     with _explaining_missing_group(here), attaching.retrying_with_other_parts(here, script):

@@ -26,17 +26,33 @@ from decent.files.run_folder import RunFolder
 from decent.files.worker_log import say
 from decent.model.inventory import ParameterInventory
 from decent.model.model_file import save_run_model
+from decent.runtime.shared import unseeded
 from decent.runtime.world import World
 from decent.schedule import stream
 
 States = tuple[Any, Any, torch.Tensor]
 
 
-def seed_script(config: Config, me: int) -> None:
-    """Seed all generators before a script starts: alike at all workers, unless `init` is "own"."""
+def _seed_of_script(config: Config, me: int) -> int:
+    """Return the seed with which a script starts: alike at all workers, unless `init` is "own"."""
     own = [me] if config.init == "own" else []
-    seed = int(stream(config.seed, "script", *own).integers(2**32))
+    return int(stream(config.seed, "script", *own).integers(2**32))
+
+
+def seed_script(config: Config, me: int) -> None:
+    """Seed the global generators before a script starts."""
+    seed = _seed_of_script(config, me)
     set_seeds(seed, seed, seed)
+
+
+def seed_unseeded_generators(world: World) -> None:
+    """Also seed the generators that a script without a Gossip creates, unless its data are private.
+
+    With private data, no worker can train on another's validation set.
+    """
+    if world.config.work.data != "private":
+        unseeded.install(_seed_of_script(world.config, world.me))
+        world.on_own_gossip.append(unseeded.keep_secret)
 
 
 def seed_worker(world: World, planned: int | None = None, begun: int = 0) -> States | None:
