@@ -20,6 +20,7 @@ from decent.errors import ConfigError
 from decent.files import reminders
 from decent.files.run_folder import RunFolder
 from decent.files.writing import folder_lock, write_stored
+from decent.inputs.host_list import parse_hosts
 from decent.launcher import actors, departure, hosts, slurm
 from decent.plan import machine
 from decent.sweep.pool import Pool
@@ -140,7 +141,7 @@ def test_a_stuck_ssh_is_named_and_a_second_ctrl_c_ends_it(
 
     monkeypatch.setenv("DECENT_SSH", str(write_program(tmp_path / "ssh", SSH)))
     monkeypatch.setattr(hosts, "relay_output", press_twice)
-    assert hosts.launch(hosts.parse_hosts("good,stuck"), [], said.write) == hosts.FAILED
+    assert hosts.launch(parse_hosts("good,stuck"), [], said.write) == hosts.FAILED
 
 
 def test_a_node_keeps_its_name_if_slurm_does_not_answer(

@@ -26,8 +26,8 @@ MARGIN = 0.1
 
 The workers begin with the weights and the order of samples of the run alone, so that is their
 reference. With five times as many busy processes as cores, the excess was below 0.04 in 71 of 72
-runs, and 0.21 in one. So even then a false alarm has a chance of only 1 to 2 %. `pytest -rP` shows
-each excess.
+runs that have this margin, and 0.21 in one. So under such a load, about one comparison in 70 fails
+by chance. `pytest -rP` shows each excess.
 """
 
 
