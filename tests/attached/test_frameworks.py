@@ -49,10 +49,6 @@ def test_a_script_ends_within_an_epoch_and_frees_its_model(
     base = "toy.Sums()\nmodel.base = torch.nn.Parameter(torch.ones(9), requires_grad=False)"
     script = changed(draw(framework, 0)._replace(limit=40).script(), "toy.Sums()", base)
     both = Comparison(project, script.replace("dict(last)", "dict(last, False)") + FREED)
-    if framework == "transformers":
-        # A known gap: this SGD clips its gradients and stops early, and the workers advance a
-        # tenth less than the script alone. Their error is larger by 0.15.
-        both.margin = 0.25
     run = both.check_same_job(2)
     both.check_divided(2)
     both.check_saved_is_merged()

@@ -37,7 +37,7 @@ PATCHED = {
         "torch.autograd": "backward grad",
         "torch.distributed": "init_process_group",
         "torch.nn:Module": "train state_dict load_state_dict",
-        "torch.nn.utils": CLIPPING,
+        "torch.nn.utils": f"{CLIPPING} clip_grads_with_norm_",
         "torch.nn.utils.clip_grad": CLIPPING,
         "torch.optim:Optimizer": "__init__",
         "torch.optim.lr_scheduler:ReduceLROnPlateau": "step",

@@ -136,6 +136,11 @@ def _observe_losses(script: ScriptObserver) -> None:
         factor = script.norm_factor()
         return original(parameters, float(max_norm) * factor, *more, **options) / factor
 
+    def clip_with_norm(
+        original: Any, parameters: Any, max_norm: float, *more: Any, **options: Any
+    ) -> None:
+        original(parameters, float(max_norm) * script.norm_factor(), *more, **options)
+
     def clip_values(
         original: Any, parameters: Any, clip_value: float, *more: Any, **options: Any
     ) -> None:
@@ -144,6 +149,7 @@ def _observe_losses(script: ScriptObserver) -> None:
     for module in (nn.utils, nn.utils.clip_grad):
         wrap_attribute(module, "clip_grad_norm_", clip)
         wrap_attribute(module, "clip_grad_value_", clip_values)
+    wrap_attribute(nn.utils, "clip_grads_with_norm_", clip_with_norm)  # as Accelerate clips
     wrap_attribute(torch.autograd, "backward", backward)
     wrap_attribute(torch.autograd, "grad", grad)
     wrap_attribute(GradScaler, "scale", scale)
