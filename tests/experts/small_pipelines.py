@@ -47,6 +47,10 @@ def ddpm() -> Any:
     return diffusers.DDPMPipeline(unet, diffusers.DDPMScheduler())
 
 
+def ddim() -> Any:
+    return diffusers.DDIMPipeline(ddpm().unet, diffusers.DDIMScheduler())
+
+
 def stable_diffusion() -> Any:
     scheduler = diffusers.DDIMScheduler(
         prediction_type="v_prediction", clip_sample=False, steps_offset=1
@@ -80,6 +84,13 @@ def sd3() -> Any:
     )  # fmt: skip
 
 
+def sd3_with_t5() -> Any:
+    pipeline = sd3()
+    t5 = transformers.T5Config(vocab_size=len(WORDS), d_model=16, d_kv=4, d_ff=8, num_layers=1)
+    third = {"text_encoder_3": transformers.T5EncoderModel(t5), "tokenizer_3": pipeline.tokenizer}
+    return type(pipeline)(**pipeline.components | third)
+
+
 def flux() -> Any:
     transformer = diffusers.FluxTransformer2DModel(
         in_channels=16, num_layers=1, num_single_layers=1, attention_head_dim=8,
@@ -95,7 +106,9 @@ def flux() -> Any:
     )  # fmt: skip
 
 
-MAKERS = {each.__name__: each for each in (ddpm, stable_diffusion, xl, sd3, flux)}
+MAKERS = {
+    each.__name__: each for each in (ddpm, ddim, stable_diffusion, xl, sd3, sd3_with_t5, flux)
+}
 
 
 def make(kind: str, seed: int = 0) -> Any:

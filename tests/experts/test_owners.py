@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from collections.abc import Callable
 from contextlib import suppress
@@ -32,7 +33,9 @@ from decent.experts.owners.pictures import bucket_sizes, nearest_size, read_pict
 from decent.system import files
 from experts import small_pipelines
 
-KINDS = [*small_pipelines.MAKERS]
+WITH_TEXT = ["stable_diffusion", "xl", "sd3", "flux"]
+KINDS = ["ddpm", *WITH_TEXT]
+PAGE = Path(__file__).resolve().parents[2] / "docs/owners.md"
 SIZE = PictureSize(16, 16)
 QUICK = ensemble.RouterTrainingOptions(examples=4, drawing_steps=2, steps=3)
 Saved = Callable[[str], str]
@@ -125,20 +128,22 @@ def test_a_denoiser_that_meets_the_targets_of_training_draws_the_picture(
     torch.testing.assert_close(noises[0], noises[-1], atol=0.01, rtol=0)
 
 
-@pytest.mark.parametrize("kind", KINDS[1:])
-def test_diffusers_loads_an_expert_and_draws_the_same(saved: Saved, kind: str) -> None:
+@pytest.mark.parametrize("kind", ["ddpm", "ddim", "stable_diffusion", "xl", "sd3_with_t5", "flux"])
+def test_the_lines_of_the_page_load_an_expert_that_draws_the_same(saved: Saved, kind: str) -> None:
     source = photos("photos", "red", ((20, 20), (40, 20), (41, 20), (20, 33)))
     Path("photos/0.txt").write_text("a red\nso red")
     base = BasePipeline(saved(kind))
+    lr = 0.3 if base.has_text else 0.03
     train_lora_expert(
-        source, base, Path("anna"), LoraTrainingOptions(4, 2, 0.3, side=24, captions=("red",))
+        source, base, Path("anna"), LoraTrainingOptions(4, 2, lr, side=24, captions=("red",))
     )
-    assert (base.pipeline.vae, base.pipeline.text_encoder) == (None, None)
-    pipeline = small_pipelines.make(kind)
-    before = by_diffusers(pipeline)
-    pipeline.load_lora_weights("anna")
-    assert not torch.allclose(by_diffusers(pipeline), before, atol=0.005)
-    assert_alike(by_decent("anna", saved(kind)), by_diffusers(pipeline))
+    assert {*map(base.pipeline.components.get, ("vae", "text_encoder"))} == {None}
+    with_text, without_text = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.S)
+    names: dict[str, Any] = {"base": saved(kind)}
+    exec(with_text if base.has_text else without_text, names)
+    drawn = by_diffusers(names["pipeline"])
+    assert not torch.allclose(drawn, by_diffusers(small_pipelines.make(kind)), atol=0.005)
+    assert_alike(by_decent("anna", saved(kind)), drawn)
 
 
 @pytest.mark.parametrize("form", ["diffusers", "with settings", "DoRA", "kohya"])
