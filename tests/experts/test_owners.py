@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
+from io import BytesIO
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -25,7 +27,8 @@ from safetensors.torch import load_file, save_file
 from decent.cli import main
 from decent.errors import ConfigError, InputWarning, ModelError
 from decent.experts.model.strategy import Trajectories
-from decent.experts.owners import adapters, ensemble, unfinished
+from decent.experts.output.picture_grid import grid_as_png
+from decent.experts.owners import adapters, ensemble, snapshots, unfinished
 from decent.experts.owners.base import BasePipeline, PictureSize, join_inputs
 from decent.experts.owners.learning import LoraTrainingOptions, train_lora_expert
 from decent.experts.owners.mixture import Mixture, adapter_name
@@ -385,8 +388,60 @@ def test_an_interrupted_training_resumes_to_the_same_expert(
     assert (
         Path("anna", adapters.WEIGHTS).read_bytes() == Path("whole", adapters.WEIGHTS).read_bytes()
     )
-    assert {each.name for each in Path("anna").iterdir()} == {adapters.CARD, adapters.WEIGHTS}
+    names = {each.name for each in Path("anna").iterdir()}
+    assert names == {adapters.CARD, adapters.WEIGHTS, "previews"}
     assert "not empty" in decent(*command, "--steps", "6", code=2)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_previews_show_the_kept_experts_and_do_not_change_the_training(
+    saved: Saved, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(snapshots, "DRAWING_STEPS", 2)
+    command = "learn", photos("photos", "red"), "--base", saved(kind), "--caption", "a cat"
+    options = "--steps=3", "--size=16", "--lr=0.1"
+    decent(*command, *options, "-o", "plain", "--preview-every=0")
+    assert not Path("plain/previews").exists()
+    Path("anna/previews").mkdir(parents=True)  # as if interrupted before the first checkpoint
+    decent(*command, *options, "-o", "anna", "--preview-every=2", "--save-every=2")
+    assert len({Path(each, adapters.WEIGHTS).read_bytes() for each in ("plain", "anna")}) == 1
+    shown = [np.array(Image.open(each), int) for each in sorted(Path("anna/previews").iterdir())]
+    assert abs(shown[0] - shown[1]).max() > 1
+    for preview, folder in zip(shown, ("anna/steps/anna-2", "anna"), strict=True):
+        mixture = ensemble.open_mixture(Path(folder), BasePipeline(saved(kind)))
+        drawing = {"steps": 2, "ddim": kind == "ddpm", "generator": torch.Generator()}
+        drawing["generator"].manual_seed(0)
+        drawn = mixture.base.draw(partial(mixture.denoise_with, 0), 4, "a cat", SIZE, **drawing)
+        assert abs(preview - np.array(Image.open(BytesIO(grid_as_png(drawn))))).max() <= 1
+
+
+def test_the_training_continues_if_a_preview_fails(saved: Saved) -> None:
+    Path("anna").mkdir()
+    Path("anna/previews").touch()
+    options = "--base", saved("ddpm"), "--steps=2", "--preview-every=1", "-o", "anna"
+    assert decent("learn", photos("photos", "red"), *options).count("no more previews") == 1
+    assert Path("anna", adapters.WEIGHTS).is_file()
+
+
+@pytest.mark.parametrize(
+    ("precision", "features", "warns"),
+    [
+        ("bfloat16", {"avx2": True, "avx512_bf16": False}, True),
+        ("float16", {"avx512_bf16": True}, True),
+        ("bfloat16", {"avx512_bf16": True}, False),
+        ("bfloat16", {"neon": True, "bf16": True}, False),
+        ("bfloat16", {}, False),
+        ("float32", {"avx2": True}, False),
+    ],
+)
+def test_a_precision_that_the_processor_lacks_gets_a_warning(
+    saved: Saved, precision: str, features: dict[str, bool], warns: bool
+) -> None:
+    with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        patch.setattr(torch.cpu, "get_capabilities", lambda: features, raising=False)
+        BasePipeline(saved("ddpm"), precision=precision)
+    assert any(f"CPU lacks {precision}" in str(each.message) for each in caught) == warns
 
 
 def decent(*words: str, code: int = 0) -> str:

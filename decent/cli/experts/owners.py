@@ -69,6 +69,21 @@ def _load_base(name: str, device: str | None, precision: str | None) -> BasePipe
 @click.option(
     "--gradient-checkpointing", is_flag=True, help="Need less memory, and a third more time."
 )
+@click.option(
+    "--preview-every",
+    type=click.IntRange(min=0),
+    default=250,
+    show_default=True,
+    metavar="N",
+    help="Draw a preview into DIR/previews every N steps, and at the end. 0: none.",
+)
+@click.option(
+    "--save-every",
+    type=click.IntRange(min=0),
+    default=0,
+    metavar="N",
+    help="Keep the expert of every Nth step in DIR/steps.  [none]",
+)
 @options.option_group(options.any_device, precision_option)
 def learn(
     pictures: str,
@@ -82,18 +97,19 @@ def learn(
 ) -> None:
     """Train a LoRA adapter of a pretrained model on your PICTURES, a folder or an archive.
 
-    Hand the small folder that this writes to anybody who combines experts. It has no pictures.
+    Hand the small folder that this writes to anybody who combines experts. It has none of your
+    pictures.
 
     \b
       decent experts learn photos --base google/ddpm-cifar10-32 -o anna
     """
     from decent import observe
     from decent.experts.owners import learning
-    from decent.experts.owners.unfinished import UNFINISHED
+    from decent.experts.owners.snapshots import is_unfinished
     from decent.files.outputs import check_folder, explaining_write_errors
     from decent.observe.console import make_console
 
-    check_folder(out, replace=os.path.isfile(out / UNFINISHED))
+    check_folder(out, replace=os.path.isdir(out) and is_unfinished(out))
     if not (Path(pictures).exists() or pictures.startswith("datasets:")):
         raise ConfigError(f"there is no file or folder {pictures}", remedy="check the path")
     model = _load_base(base, device, precision)

@@ -5,14 +5,16 @@ from __future__ import annotations
 import gc
 import inspect
 import math
+import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from decent.errors import InputWarning
 from decent.experts.model.loading import import_diffusers, load_pipeline, quantise
 from decent.model.devices import find_device, inference_dtype
 
@@ -20,6 +22,11 @@ SHARED_INPUTS = ("img_ids", "txt_ids")
 """inputs of a denoiser that have no row for each picture"""
 LUMINANCE = 0.299, 0.587, 0.114
 """weights of red, green and blue in a grey value, as in Pillow"""
+INSTRUCTIONS = {
+    "bfloat16": ("avx512_bf16", "amx_bf16", "bf16"),
+    "float16": ("avx512_fp16", "amx_fp16", "fp16_arith"),
+}
+"""features of x86 and ARM processors, one of which a precision needs to be fast"""
 FINGERPRINT = 256
 """the most weights that are sampled to identify a model"""
 Inputs = dict[str, Any]
@@ -64,6 +71,7 @@ class BasePipeline:
         self.dtype = inference_dtype(self.device)
         if precision not in ("auto", "4bit"):
             self.dtype = getattr(torch, precision)
+            _warn_if_emulated(self.device, precision)
         self.pipeline = load_pipeline(self.name, self.dtype)
         self.part = "unet" if hasattr(self.pipeline, "unet") else "transformer"
         self.denoiser: Any = getattr(self.pipeline, self.part).requires_grad_(False)
@@ -215,11 +223,29 @@ class BasePipeline:
                 [found] = called.args
         return found
 
-    def keep_only_denoiser(self) -> None:
-        """Free the text encoders and the autoencoder. Nothing can be drawn afterwards."""
+    def fix_caption(self, caption: str, count: int, size: PictureSize) -> None:
+        """Let `draw` use `caption` from now on, for `count` pictures, without the text encoders."""
+        if not self.has_text:
+            return
+        encode = self.pipeline.encode_prompt
+        kept: list[Any] = []
+
+        def encode_once(*arguments: Any, **options: Any) -> Any:
+            if not kept:
+                kept.append(encode(*arguments, **options))
+            return kept[0]
+
+        vars(self.pipeline)["encode_prompt"] = encode_once
+        with suppress(_InputsCaptured), torch.random.fork_rng([]):
+            self.draw(_capture_inputs, count, caption, size, steps=2)
+
+    def keep_only_denoiser(self, and_autoencoder: bool = False) -> None:
+        """Free the text encoders, and the autoencoder unless it is still needed to draw."""
         self.pipeline.remove_all_hooks()
         for name, part in self.pipeline.components.items():
-            if isinstance(part, torch.nn.Module) and part is not self.denoiser:
+            if name == "vae" and and_autoencoder:
+                part.to(self.device, self.dtype)  # `encode` may have changed its precision
+            elif isinstance(part, torch.nn.Module) and part is not self.denoiser:
                 vars(self.pipeline)[name] = None
         gc.collect()
         self.denoiser.to(self.device)
@@ -271,6 +297,24 @@ class BasePipeline:
             return self._unpack_flux_latents(drawn, size).float().cpu()
         pictures = torch.from_numpy(drawn).permute(0, 3, 1, 2).float() * 2 - 1
         return pictures.expand(-1, 3, -1, -1) if decoded else pictures
+
+
+def _warn_if_emulated(device: torch.device, precision: str) -> None:
+    """Warn if `device` is known to have no instructions for `precision`."""
+    message = ""
+    if (
+        device.type == "cuda"
+        and precision == "bfloat16"
+        and not torch.cuda.is_bf16_supported(False)
+    ):
+        message = "this GPU lacks bfloat16, so it will be slow; use --precision float16"
+    if device.type == "cpu" and precision in INSTRUCTIONS:
+        # Older versions of torch do not tell the features.
+        features: dict[str, Any] = getattr(torch.cpu, "get_capabilities", dict)()
+        if features and not any(map(features.get, INSTRUCTIONS[precision])):
+            message = f"this CPU lacks {precision}, so it can be very slow; leave out --precision"
+    if message:
+        warnings.warn(message, InputWarning, stacklevel=3)
 
 
 class _DenoiserOutput(NamedTuple):

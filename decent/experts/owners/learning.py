@@ -20,6 +20,7 @@ from decent.experts.data.decoding import Tell, ignore_message
 from decent.experts.owners import adapters
 from decent.experts.owners.base import BasePipeline, Inputs, PictureSize, join_inputs
 from decent.experts.owners.pictures import SizeBucket, read_pictures
+from decent.experts.owners.snapshots import ExpertPreviews, folder_of_step
 from decent.experts.owners.unfinished import UNFINISHED, TrainingCheckpoint
 from decent.learning.recipe import Recipe, learning_rate_factor
 from decent.runtime.shared.waiting import format_duration
@@ -35,7 +36,8 @@ class LoraTrainingOptions:
     """The hyperparameters for training a LoRA expert.
 
     A `side` of 0 means the base model's resolution. Pictures without a caption get the first of the
-    `captions`, which are published.
+    `captions`, which are published. A preview is drawn every `preview_every` steps and at the end,
+    and the expert is kept every `save_every` steps; 0 means never.
     """
 
     steps: int = 1000
@@ -46,6 +48,8 @@ class LoraTrainingOptions:
     captions: tuple[str, ...] = ()
     seed: int = 0
     gradient_checkpointing: bool = False
+    preview_every: int = 0
+    save_every: int = 0
 
 
 def train_lora_expert(
@@ -57,12 +61,15 @@ def train_lora_expert(
 ) -> None:
     """Train a LoRA expert on the pictures in `source`, and write it to the folder `out`.
 
-    An interrupted training resumes. The text encoders and the autoencoder of `base` are freed.
+    An interrupted training resumes. The text encoders of `base` are freed, and so is its
+    autoencoder if there are no previews.
     """
     caption = next(iter(lesson.captions), "")
-    buckets = read_pictures(source, base, lesson.side or base.native_side_px, caption, tell)
+    side = lesson.side or base.native_side_px
+    buckets = read_pictures(source, base, side, caption, tell)
     inputs = _encode_captions(base, buckets, tell)
-    base.keep_only_denoiser()
+    previews = ExpertPreviews(base, out, caption, side) if lesson.preview_every else None
+    base.keep_only_denoiser(and_autoencoder=previews is not None)
     torch.manual_seed(lesson.seed)
     adapters.add_new_adapter(base, lesson.rank)
     if lesson.gradient_checkpointing:
@@ -71,10 +78,13 @@ def train_lora_expert(
     optimizer = torch.optim.AdamW(adapter.parameters(), lesson.lr, weight_decay=0.0)
     pictures = sum(len(each.latents) for each in buckets)
     facts = asdict(lesson) | {"base": base.name, "pictures": pictures}
-    del facts["gradient_checkpointing"]
+    for name in ("gradient_checkpointing", "preview_every", "save_every"):  # these change no result
+        del facts[name]
+    card = adapters.ExpertCard(base.name, base.fingerprint, pictures, [*lesson.captions])
     unfinished = TrainingCheckpoint(out, optimizer, facts)
     world = here()
     is_alone = world.folder is None  # a run has checkpoints of its own
+    is_writer = world.me == min(world.here, default=0)
     done = unfinished.restore() if is_alone else 0
     if done:
         tell(f"resuming after step {done}", lasting=True)
@@ -82,10 +92,16 @@ def train_lora_expert(
     for steps in _train(base, adapter, optimizer, batches, lesson, done, tell):
         if is_alone and steps < lesson.steps and optimizer.state:
             unfinished.save_if_due(steps)
-    if world.me == min(world.here, default=0):
-        card = adapters.ExpertCard(base.name, base.fingerprint, pictures, [*lesson.captions])
+        if is_writer and steps < lesson.steps:
+            if lesson.save_every and steps % lesson.save_every == 0:
+                adapters.save_trained_adapter(base, folder_of_step(out, steps), card)
+            if previews is not None and steps % lesson.preview_every == 0:
+                previews.draw(steps, tell)
+    if is_writer:
         adapters.save_trained_adapter(base, out, card)
         (out / UNFINISHED).unlink(missing_ok=True)
+        if previews is not None:
+            previews.draw(lesson.steps, tell)
 
 
 def _encode_captions(
