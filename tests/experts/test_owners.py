@@ -415,6 +415,41 @@ def test_previews_show_the_kept_experts_and_do_not_change_the_training(
         assert abs(preview - np.array(Image.open(BytesIO(grid_as_png(drawn))))).max() <= 1
 
 
+@pytest.mark.parametrize(
+    ("kind", "guidance", "ignored"),
+    [
+        ("stable_diffusion", None, ""),
+        ("xl", None, ""),
+        ("sd3", 3.0, ""),
+        ("sd3", 1.0, "needs a --guidance above 1"),
+        ("flux", 3.0, "cannot use one"),
+        ("ddpm", None, "cannot use one"),
+    ],
+)
+def test_a_negative_prompt_acts_as_in_diffusers_or_is_named_as_ignored(
+    saved: Saved, kind: str, guidance: float | None, ignored: str
+) -> None:
+    base = BasePipeline(saved(kind))
+    adapters.add_new_adapter(base, 2)
+    adapters.save_trained_adapter(base, Path("anna"), adapters.ExpertCard(base.name))
+    words = ["-n2", "--steps=3", "--seed=5", "-o", "x.safetensors", "--negative-prompt", "dog"]
+    if base.has_text:
+        words += ["--text", "a cat", "--size=16"]
+    options: dict[str, Any] = {}
+    if guidance is not None:
+        words.append(f"--guidance={guidance}")
+        options["guidance_scale"] = guidance
+    said = decent("sample", "anna", *words)
+    assert ("--negative-prompt is ignored" in said) == bool(ignored)
+    assert ignored in said
+    assert ("negative_prompt" in json.loads(Path("x.json").read_text())) != bool(ignored)
+    expected = plain = by_diffusers(small_pipelines.make(kind), **options)
+    if not ignored:
+        expected = by_diffusers(small_pipelines.make(kind), negative_prompt="dog", **options)
+        assert not torch.allclose(expected, plain, atol=0.003)
+    assert_alike(load_file("x.safetensors")["x"], expected)
+
+
 def test_the_training_continues_if_a_preview_fails(saved: Saved) -> None:
     Path("anna").mkdir()
     Path("anna/previews").touch()

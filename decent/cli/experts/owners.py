@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import warnings
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -11,7 +12,7 @@ import click
 
 from decent.cli import options
 from decent.cli.options import COUNT, FILE
-from decent.errors import ConfigError
+from decent.errors import ConfigError, InputWarning
 
 if TYPE_CHECKING:
     from decent.experts.owners.base import BasePipeline, PictureSize
@@ -186,10 +187,13 @@ def sample_owners(folder: Path, out: str, count: int, seed: int, given: dict[str
     name = given["base"] or ensemble.name_of_base(folder)
     base = _load_base(name, given["device"], given["precision"])
     size = _check_options(base, given)
+    negative = _usable_negative_prompt(base, size, given)
     mixture = ensemble.open_mixture(folder, base)
     how = given["strategy"] or STRATEGY
     facts = {key: given[key] for key in ("text", "steps", "method", "guidance")}
     facts |= {"ensemble": str(folder), "experts": [*mixture.names], "strategy": how, "seed": seed}
+    if negative is not None:
+        facts["negative_prompt"] = negative
     files = image_files.ImageFolder(Path(out), (3, *size), facts) if in_folder else None
     at_once = given["batch"] or ensemble.batch_size(size)
     chosen = {
@@ -197,6 +201,7 @@ def sample_owners(folder: Path, out: str, count: int, seed: int, given: dict[str
         "size": size,
         "steps": given["steps"],
         "guidance": given["guidance"],
+        "negative": negative,
         "ddim": given["method"] == "ddim",
     }
     kept = []
@@ -214,6 +219,20 @@ def sample_owners(folder: Path, out: str, count: int, seed: int, given: dict[str
         files.write_metadata([{"expert": each} for each in names])
     counts = ", ".join(f"{names.count(each)} by {each}" for each in mixture.names)
     click.echo(f"{out}: {count} pictures, {counts}")
+
+
+def _usable_negative_prompt(
+    base: BasePipeline, size: PictureSize, given: dict[str, Any]
+) -> str | None:
+    """Return the negative prompt; None, with a warning, if the base model would not use it."""
+    negative: str | None = given["negative_prompt"]
+    if negative is None or base.uses_negative_prompt(given["guidance"], size):
+        return negative
+    reason = f"{base.name} cannot use one"
+    if base.uses_negative_prompt(2.0, size):
+        reason = "it needs a --guidance above 1"
+    warnings.warn(f"--negative-prompt is ignored: {reason}", InputWarning, stacklevel=2)
+    return None
 
 
 def _check_options(base: BasePipeline, given: dict[str, Any]) -> PictureSize:

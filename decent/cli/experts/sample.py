@@ -76,6 +76,7 @@ if TYPE_CHECKING:
 @click.option(
     "--report", is_flag=True, help="Also write OUT.html, which shows which expert drew what."
 )
+@click.option("--negative-prompt", metavar="TEXT", help="What not to draw, for owners' experts.")
 @click.option("--size", metavar="WxH", help="Pixels, for owners' experts.  [the model's]")
 @options.option_group(owners.base_option, owners.precision_option, options.trusted_code)
 def sample(
@@ -115,7 +116,7 @@ def sample(
             given["device"] = None
         owners.sample_owners(folder, out, count, seed, given | {"batch": batch})
         return
-    _reject_options(given, ("size", "base", "precision"), folder)
+    _reject_options(given, ("size", "base", "precision", "negative_prompt"), folder)
     single = _chosen_single_model(hosts is not None, report, given)
     in_folder = image_files.is_folder(out)
     if in_folder and report:
@@ -163,7 +164,8 @@ def _reject_options(given: dict[str, Any], names: tuple[str, ...], folder: Path)
     """Raise an error if one of the options `names` is given."""
     for name in names:
         if given[name] is not None and given[name] is not False:
-            raise click.UsageError(f"the kind of ensemble in {folder} does not support --{name}")
+            option = f"--{name.replace('_', '-')}"
+            raise click.UsageError(f"the kind of ensemble in {folder} does not support {option}")
 
 
 def _chosen_single_model(served: bool, report: bool, given: dict[str, Any]) -> str | None:

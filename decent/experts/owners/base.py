@@ -223,6 +223,16 @@ class BasePipeline:
                 [found] = called.args
         return found
 
+    def uses_negative_prompt(self, guidance: float | None, size: PictureSize) -> bool:
+        """Return whether the pipeline denoises a picture a second time, for a negative prompt."""
+        if self.has_text:
+            try:
+                with torch.random.fork_rng([]):
+                    self.draw(_capture_inputs, 1, "", size, steps=2, guidance=guidance)
+            except _InputsCaptured as called:
+                return len(called.args[0]["encoder_hidden_states"]) > 1
+        return False
+
     def fix_caption(self, caption: str, count: int, size: PictureSize) -> None:
         """Let `draw` use `caption` from now on, for `count` pictures, without the text encoders."""
         if not self.has_text:
@@ -261,6 +271,7 @@ class BasePipeline:
         *,
         steps: int | None = None,
         guidance: float | None = None,
+        negative: str | None = None,
         ddim: bool = False,
         generator: torch.Generator | None = None,
         decoded: bool = True,
@@ -268,6 +279,7 @@ class BasePipeline:
         """Generate pictures [count, 3, H, W] in [−1, 1], or their latents if not `decoded`.
 
         What is not given is the pipeline's default. `ddim` replaces its scheduler by that of DDIM.
+        Guidance leads away from the prompt `negative`.
         """
         size = size or PictureSize(self.native_side_px, self.native_side_px)
         options: dict[str, Any] = {"generator": generator, "output_type": "np"}
@@ -278,6 +290,8 @@ class BasePipeline:
             options["output_type"] = "np" if decoded else "latent"
             if guidance is not None:
                 options["guidance_scale"] = guidance
+            if negative is not None:
+                options["negative_prompt"] = negative
         else:
             options["batch_size"] = count
         pipeline = self.pipeline
