@@ -147,6 +147,20 @@ def test_the_lines_of_the_page_load_an_expert_that_draws_the_same(saved: Saved, 
     drawn = by_diffusers(names["pipeline"])
     assert not torch.allclose(drawn, by_diffusers(small_pipelines.make(kind)), atol=0.005)
     assert_alike(by_decent("anna", saved(kind)), drawn)
+    if base.has_text:
+        assert_comfyui_has_the_same_adapter(kind, drawn)
+
+
+def assert_comfyui_has_the_same_adapter(kind: str, drawn: torch.Tensor) -> None:
+    """Check that anna's second file has names that ComfyUI reads, and the same effect."""
+    tensors = load_file("anna/comfyui/anna.safetensors")
+    pipeline = small_pipelines.make(kind)
+    form = r"transformer\.[\w.]+\.lora_[AB]\.weight"
+    if hasattr(pipeline, "unet"):
+        form = r"lora_unet_\w+\.(alpha|lora_(up|down)\.weight)"
+    assert all(re.fullmatch(form, name) for name in tensors)
+    pipeline.load_lora_weights(tensors)
+    assert_alike(by_diffusers(pipeline), drawn)
 
 
 @pytest.mark.parametrize("form", ["diffusers", "with settings", "DoRA", "kohya"])

@@ -1,6 +1,7 @@
 """Read and write an expert's folder: a LoRA adapter in diffusers' format, and its metadata.
 
     pytorch_lora_weights.safetensors     `load_lora_weights` of diffusers reads it
+    comfyui/NAME.safetensors             the same for ComfyUI, if the base takes texts
     expert.json                          the base, and the captions that the owner has published
 
 A folder of diffusers' own training scripts has no card; its README.md may name the base.
@@ -16,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import torch
 from safetensors import safe_open
 from safetensors.torch import load_file, save
 
@@ -30,6 +32,8 @@ from decent.files.writing import read_stored, write_atomic, write_stored
 
 CARD = "expert.json"
 WEIGHTS = DIFFUSERS_ADAPTER
+COMFYUI = "comfyui"
+"""a subfolder, so that programs which look for the one adapter in a folder still find it"""
 SETTINGS = "lora_adapter_metadata"
 """the key under which diffusers stores rank and α in the file's header"""
 CONVOLUTIONS = ("conv1", "conv2")
@@ -140,7 +144,27 @@ def save_trained_adapter(base: BasePipeline, folder: Path, card: ExpertCard) -> 
         if each.requires_grad
     }
     write_atomic(folder / WEIGHTS, save(tensors, {"format": "pt"}))
+    if base.has_text:
+        renamed = _to_kohya_format(tensors) if base.part == "unet" else tensors
+        file = folder / COMFYUI / f"{folder.resolve().name}.safetensors"
+        write_atomic(file, save(renamed, {"format": "pt"}))
     write_card(folder, card)
+
+
+def _to_kohya_format(tensors: dict[str, Any]) -> dict[str, Any]:
+    """Rename the tensors of a UNet's adapter whose α is its rank.
+
+    ComfyUI does not find a UNet's attention layers by the names that diffusers gives them.
+    """
+    renamed = {}
+    for key, down in tensors.items():
+        if key.endswith(".lora_A.weight"):
+            layer = key.removesuffix(".lora_A.weight")
+            name = f"lora_{layer.replace('.', '_')}"
+            renamed[f"{name}.lora_down.weight"] = down
+            renamed[f"{name}.lora_up.weight"] = tensors[f"{layer}.lora_B.weight"]
+            renamed[f"{name}.alpha"] = torch.tensor(float(len(down)))
+    return renamed
 
 
 def load(base: BasePipeline, file: Path, name: str) -> None:
