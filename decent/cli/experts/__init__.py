@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from decent.cli import options
-from decent.cli.experts.owners import combine, learn
+from decent.cli.experts import owners
 from decent.cli.experts.sample import sample
 from decent.cli.experts.serve import serve
 from decent.cli.group import CommandGroup
@@ -232,8 +232,8 @@ def router(folder: Path, from_experts: int | None, device: str, as_json: bool, a
         _print_report(router_report(folder, device), as_json, tables.render_calibration)
 
 
-experts.add_command(learn)
-experts.add_command(combine)
+experts.add_command(owners.learn)
+experts.add_command(owners.combine)
 experts.add_command(sample)
 experts.add_command(serve)
 
@@ -343,6 +343,8 @@ def _train_networks(
     help="Also compute bits per dimension on N samples, for models that have a density: the "
     "strategy full, the dense model and the student.",
 )
+@click.option("--images", metavar="PICTURES", help="Held-out pictures, for owners' experts.")
+@options.option_group(owners.base_option, owners.precision_option)
 @options.option_group(options.device, options.as_json, options.trusted_code)
 def evaluate(
     folder: Path,
@@ -353,6 +355,7 @@ def evaluate(
     bits: int | None,
     device: str,
     as_json: bool,
+    **given: Any,
 ) -> None:
     """Measure how good the ensemble in DIR is, for each strategy, and also the dense model and the
     student, if they are trained.
@@ -360,16 +363,28 @@ def evaluate(
     The loss is measured on held-out samples, with the same noise and noise levels for all. The
     Fréchet distance says how much drawn samples differ from the data.
 
+    For a folder of `learn` or `combine`, this measures the loss of the base model, of each expert
+    and of the ensemble, on the pictures in --images.
+
     \b
       decent experts evaluate ensemble
       decent experts evaluate ensemble --drawn 5000 --features transformers:facebook/dinov2-small
+      decent experts evaluate ensemble --images held-out
     """
     from decent import observe
     from decent.experts.encoding import latent
     from decent.experts.output import tables
+    from decent.experts.owners.ensemble import is_owners_folder
     from decent.experts.training.evaluation import COUNT, evaluate
     from decent.observe.console import make_console
 
+    if is_owners_folder(folder):
+        unused = {"drawn": drawn or None, "features": features, "bits": bits}
+        owners.reject_options(unused, (*unused,), folder)
+        report = owners.evaluate_owners(folder, strategies, count or COUNT, device, given)
+        _print_report(report, as_json, tables.render_losses_of_owners)
+        return
+    owners.reject_options(given, (*given,), folder)
     if features is not None:
         if drawn == 0:
             raise click.UsageError("--features needs samples: leave out --drawn 0")
@@ -386,24 +401,32 @@ def evaluate(
 @click.argument("folder", type=FILE, metavar="DIR")
 @click.option("--student", is_flag=True, help="Export the student instead of the ensemble.")
 @click.option("--dense", is_flag=True, help="Export the dense model instead of the ensemble.")
+@options.option_group(owners.base_option, owners.precision_option)
 @options.option_group(options.folder, options.trusted_code)
-def export(folder: Path, out: Path | None, student: bool, dense: bool) -> None:
+def export(folder: Path, out: Path | None, student: bool, dense: bool, **given: Any) -> None:
     """Export the ensemble in DIR to a folder that diffusers loads, also where decent is not
     installed. Its README explains how.
 
     A student or dense model with the network "diffusers" becomes an ordinary model of diffusers,
-    with a scheduler.
+    with a scheduler. A folder of `learn` or `combine` is exported with a copy of its base model.
 
     \b
       decent experts export ensemble -o digits
       decent experts export ensemble --student -o digits
     """
     from decent.experts.export import export
+    from decent.experts.owners.ensemble import is_owners_folder
 
     if student and dense:
         raise click.UsageError("give --student or --dense, not both")
+    is_of_owners = is_owners_folder(folder)
+    unused = {"student": student, "dense": dense} if is_of_owners else given
+    owners.reject_options(unused, (*unused,), folder)
     with new_folder(out, f"diffusers-{folder.name}") as made, explaining_write_errors(made.path):
-        export(folder, made.path, "student" if student else "dense" if dense else "")
+        if is_of_owners:
+            owners.export_owners(folder, made.path, given)
+        else:
+            export(folder, made.path, "student" if student else "dense" if dense else "")
         made.keep = True
     click.echo(f"{made.path}: {made.path / 'README.md'} says how to load it with diffusers")
 

@@ -38,6 +38,11 @@ def _load_base(name: str, device: str | None, precision: str | None) -> BasePipe
     return BasePipeline(name, device or best_device(), precision or "auto")
 
 
+def _check_pictures(pictures: str) -> None:
+    if not (Path(pictures).exists() or pictures.startswith("datasets:")):
+        raise ConfigError(f"there is no file or folder {pictures}", remedy="check the path")
+
+
 @click.command(short_help="Train your own expert of a pretrained model.")
 @click.argument("pictures", metavar="PICTURES")
 @click.option(
@@ -111,8 +116,7 @@ def learn(
     from decent.observe.console import make_console
 
     check_folder(out, replace=os.path.isdir(out) and is_unfinished(out))
-    if not (Path(pictures).exists() or pictures.startswith("datasets:")):
-        raise ConfigError(f"there is no file or folder {pictures}", remedy="check the path")
+    _check_pictures(pictures)
     model = _load_base(base, device, precision)
     lesson = learning.LoraTrainingOptions(
         lr=lr or (1e-4 if model.has_text else 3e-3), side=size or 0, **given
@@ -171,6 +175,55 @@ def combine(
         folder.keep = True
     shares = zip(mixture.names, mixture.shares.tolist(), strict=True)
     click.echo(f"{out}: {', '.join(f'{name} {share:.0%}' for name, share in shares)}")
+
+
+def reject_options(given: dict[str, Any], names: tuple[str, ...], folder: Path) -> None:
+    """Raise an error if one of the options `names` is given."""
+    for name in names:
+        if given[name] is not None and given[name] is not False:
+            option = f"--{name.replace('_', '-')}"
+            raise click.UsageError(f"the kind of ensemble in {folder} does not support {option}")
+
+
+def chosen_device(device: str) -> str | None:
+    """Return --device if the user gave it. Otherwise owners' experts run on the best device."""
+    source = click.get_current_context().get_parameter_source("device")
+    return None if source is click.core.ParameterSource.DEFAULT else device
+
+
+def evaluate_owners(
+    folder: Path, strategies: tuple[str, ...], count: int, device: str, given: dict[str, Any]
+) -> dict[str, Any]:
+    """Return the report of `decent experts evaluate` on a folder of LoRA experts."""
+    from decent import observe
+    from decent.experts.owners import ensemble, evaluation
+    from decent.observe.console import make_console
+
+    images = given["images"]
+    if images is None:
+        raise ConfigError(
+            f"{folder} has owners' experts, whose pictures decent does not have",
+            remedy="give a folder of pictures that no expert was trained on with --images",
+        )
+    _check_pictures(images)
+    name = given["base"] or ensemble.name_of_base(folder)
+    base = _load_base(name, chosen_device(device), given["precision"])
+    mixture = ensemble.open_mixture(folder, base)
+    with observe.progress_line(make_console(stderr=True)) as tell:
+        return evaluation.evaluate_mixture(mixture, images, strategies, count, tell)
+
+
+def export_owners(folder: Path, out: Path, given: dict[str, Any]) -> None:
+    """Run `decent experts export` on a folder of LoRA experts."""
+    from decent.experts.export.owners import export_mixture
+    from decent.experts.owners import ensemble
+
+    if given["precision"] == "4bit":
+        raise ConfigError("a base in 4 bits cannot be exported", remedy="use --precision bfloat16")
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "this CPU lacks")  # nothing is computed
+        base = _load_base(given["base"] or ensemble.name_of_base(folder), "cpu", given["precision"])
+    export_mixture(folder, base, out)
 
 
 def sample_owners(folder: Path, out: str, count: int, seed: int, given: dict[str, Any]) -> None:

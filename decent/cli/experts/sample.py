@@ -110,13 +110,13 @@ def sample(
 
     if is_owners_folder(folder):
         unused = {"report": report, "experts": hosts} | given
-        _reject_options(unused, ("report", "experts", "student", "dense", "label", "shift"), folder)
-        source = click.get_current_context().get_parameter_source("device")
-        if source is click.core.ParameterSource.DEFAULT:
-            given["device"] = None
+        owners.reject_options(
+            unused, ("report", "experts", "student", "dense", "label", "shift"), folder
+        )
+        given["device"] = owners.chosen_device(given["device"])
         owners.sample_owners(folder, out, count, seed, given | {"batch": batch})
         return
-    _reject_options(given, ("size", "base", "precision", "negative_prompt"), folder)
+    owners.reject_options(given, ("size", "base", "precision", "negative_prompt"), folder)
     single = _chosen_single_model(hosts is not None, report, given)
     in_folder = image_files.is_folder(out)
     if in_folder and report:
@@ -158,14 +158,6 @@ def sample(
             _write_images(drawing, Path(out), count, batch)
         else:
             _write_file(drawing, folder, Path(out), count, batch, report)
-
-
-def _reject_options(given: dict[str, Any], names: tuple[str, ...], folder: Path) -> None:
-    """Raise an error if one of the options `names` is given."""
-    for name in names:
-        if given[name] is not None and given[name] is not False:
-            option = f"--{name.replace('_', '-')}"
-            raise click.UsageError(f"the kind of ensemble in {folder} does not support {option}")
 
 
 def _chosen_single_model(served: bool, report: bool, given: dict[str, Any]) -> str | None:

@@ -16,11 +16,10 @@ names end in a digest D of their content.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import xxhash
 from torch import nn
 
 from decent import compat
@@ -28,7 +27,7 @@ from decent.errors import ModelError
 from decent.experts.encoding import texts
 from decent.experts.export.card import ensemble_model_card
 from decent.experts.export.ordinary import write_ordinary_model
-from decent.experts.export.source import bundle_source
+from decent.experts.export.source import write_code
 from decent.experts.extras import import_extra
 from decent.experts.folder import manifest, store
 from decent.experts.folder.single import check_trained
@@ -70,7 +69,7 @@ def export(folder: Path, out: Path, single: str = "") -> None:
     if pipeline.manifest.text:
         text_parts = texts.load(folder / store.TEXT, pipeline.manifest.text).save_parts(out)
     index = {
-        "_class_name": [_write_code(out, "pipeline"), "ExpertPipeline"],
+        "_class_name": [write_code(out, f"{__name__}.pipeline"), "ExpertPipeline"],
         NUMBER: compat.FORMAT,
         MIXTURE: [_write_mixture(folder, out / MIXTURE, pipeline, experts), "ExpertMixture"],
         **text_parts,
@@ -128,7 +127,8 @@ def _write_mixture(folder: Path, out: Path, pipeline: Pipeline, experts: Sequenc
         "classes": [*pipeline.labels.values()],
     }
     write_json(out / CONFIG, config)
-    return _write_code(out, MIXTURE, {BUILT_IN[part.network] for part in parts.values()})
+    networks = {BUILT_IN[part.network] for part in parts.values()}
+    return write_code(out, f"{__name__}.{MIXTURE}", networks)
 
 
 def _load_merged_network(folder: Path) -> tuple[nn.Module, NetworkRecord]:
@@ -159,11 +159,3 @@ def _network_config(record: NetworkRecord) -> dict[str, object]:
         **{key: getattr(record, key) for key in keys},
         "options": {key: value for key, value in record.options.items() if key != ADAPTERS},
     }
-
-
-def _write_code(folder: Path, module: str, also: Iterable[str] = ()) -> str:
-    """Bundle `module` and its dependencies into one file, and return the bundle's module name."""
-    code = bundle_source(f"{__name__}.{module}", also).encode()
-    name = f"expert_{module}_{xxhash.xxh3_64_hexdigest(code)}"
-    write_atomic(folder / f"{name}.py", code)
-    return name

@@ -17,9 +17,21 @@ from importlib.util import find_spec
 from itertools import zip_longest
 from pathlib import Path
 
+import xxhash
+
+from decent.files.writing import write_atomic
+
 OURS = __name__.partition(".")[0]
 FUTURE = "from __future__ import annotations"
 Imported = ast.Import | ast.ImportFrom
+
+
+def write_code(folder: Path, module: str, also: Iterable[str] = (), end: str = "") -> str:
+    """Write the bundle of `module`, followed by the code `end`, and return its module name."""
+    code = (bundle_source(module, also) + end).encode()
+    name = f"expert_{module.rpartition('.')[2]}_{xxhash.xxh3_64_hexdigest(code)}"
+    write_atomic(folder / f"{name}.py", code)
+    return name
 
 
 def bundle_source(module: str, also: Iterable[str] = ()) -> str:

@@ -112,6 +112,15 @@ def render_losses(report: Mapping[str, Any]) -> RenderableType:
     return Group(*parts)
 
 
+def render_losses_of_owners(report: Mapping[str, Any]) -> RenderableType:
+    """Return a row with the loss of the base model, of each LoRA expert and of each strategy."""
+    table = make_table("", "loss", f"relative to {report['against']}")
+    for row in report["rows"]:
+        difference = _format_estimate(row["difference"], "+.4f")
+        table.add_row(Text(row["name"]), _format_estimate(row, ".4f"), difference)
+    return Group(table, Text(f"\n{report['samples']:,} pictures; lower is better"))
+
+
 def _render_quality(report: Mapping[str, Any]) -> list[RenderableType]:
     """Return a table of Fréchet distances, with the one that perfect samples would have."""
     quality = report["frechet"]

@@ -24,8 +24,8 @@ from safetensors.torch import load_file, save
 from decent.errors import InputWarning, ModelError
 from decent.experts.extras import import_extra
 from decent.experts.model.diffusers import ADAPTED, add_adapters
-from decent.experts.owners import dora
 from decent.experts.owners.base import BasePipeline, are_same_weights
+from decent.experts.owners.dora import scales_as_adapter, set_channel_scales
 from decent.files.run_folder import DIFFUSERS_ADAPTER
 from decent.files.text_files import make_printable
 from decent.files.writing import read_stored, write_atomic, write_stored
@@ -179,7 +179,7 @@ def load(base: BasePipeline, file: Path, name: str) -> None:
         stored = load_file(file)
         with safe_open(file, "pt") as opened:
             settings = json.loads((opened.metadata() or {}).get(SETTINGS, "null"))
-        scales = dora.scales_as_adapter(stored)
+        scales = scales_as_adapter(stored)
         tensors, alphas = _to_diffusers_format(base, stored)
         own = {key for key in tensors if key.startswith(f"{base.part}.")}
         _check_layers(base, own)
@@ -205,7 +205,7 @@ def _apply_dora_scales(base: BasePipeline, name: str, scales: dict[str, Any]) ->
         if key.startswith(f"{base.part}.") and scale.any():
             layer, factor = _split_key(base, key)
             is_for_inputs = factor.startswith(("down", "A"))
-            dora.set_channel_scales(base.denoiser.get_submodule(layer), name, scale, is_for_inputs)
+            set_channel_scales(base.denoiser.get_submodule(layer), name, scale, is_for_inputs)
 
 
 def _to_diffusers_format(base: BasePipeline, tensors: dict[str, Any]) -> tuple[dict[str, Any], Any]:

@@ -72,12 +72,20 @@ class BasePipeline:
         if precision not in ("auto", "4bit"):
             self.dtype = getattr(torch, precision)
             _warn_if_emulated(self.device, precision)
-        self.pipeline = load_pipeline(self.name, self.dtype)
-        self.part = "unet" if hasattr(self.pipeline, "unet") else "transformer"
-        self.denoiser: Any = getattr(self.pipeline, self.part).requires_grad_(False)
+        self._wrap(load_pipeline(self.name, self.dtype))
         self.fingerprint = _fingerprint(self.denoiser)
         if precision == "4bit":
             quantise(self.denoiser, self.device)
+        if self.has_text and self.device.type != "cpu":  # each part is there while it is used
+            self.pipeline.enable_model_cpu_offload(device=self.device)
+        else:
+            self.pipeline.to(self.device)
+
+    def _wrap(self, pipeline: Any) -> None:
+        """Find the denoiser and the conventions of `pipeline`."""
+        self.pipeline = pipeline
+        self.part = "unet" if hasattr(self.pipeline, "unet") else "transformer"
+        self.denoiser: Any = getattr(self.pipeline, self.part).requires_grad_(False)
         self.has_text = hasattr(self.pipeline, "encode_prompt")
         self._is_packed = type(self.pipeline).__name__ == "FluxPipeline"
         self._factor = getattr(self.pipeline, "vae_scale_factor", 1)
@@ -87,10 +95,6 @@ class BasePipeline:
             self._schedule = import_diffusers().DDPMScheduler.from_config(
                 self._own_scheduler.config
             )
-        if self.has_text and self.device.type != "cpu":  # each part is there while it is used
-            self.pipeline.enable_model_cpu_offload(device=self.device)
-        else:
-            self.pipeline.to(self.device)
 
     @property
     def native_side_px(self) -> int:
@@ -184,7 +188,7 @@ class BasePipeline:
         return unpacked
 
     @contextmanager
-    def _denoising_with(self, denoise: Denoise, size: PictureSize) -> Iterator[None]:
+    def denoising_with(self, denoise: Denoise, size: PictureSize) -> Iterator[None]:
         """Let the pipeline call `denoise` in the place of its denoiser."""
         denoiser = self.denoiser
         signature = inspect.signature(type(denoiser).forward)
@@ -305,7 +309,7 @@ class BasePipeline:
         ):  # its pipeline would compute the steps in the precision of the weights
             pipeline = type(pipeline)(_Float32Wrapper(self.denoiser), pipeline.scheduler)
         pipeline.set_progress_bar_config(disable=True)
-        with self._denoising_with(denoise, size):
+        with self.denoising_with(denoise, size):
             drawn = pipeline(**options).images
         if isinstance(drawn, Tensor):
             return self._unpack_flux_latents(drawn, size).float().cpu()

@@ -30,7 +30,7 @@ from decent.experts.owners import adapters
 from decent.experts.owners.adapters import CARD, WEIGHTS, ExpertCard
 from decent.experts.owners.base import BasePipeline, PictureSize
 from decent.experts.owners.mixture import Mixture, adapter_name
-from decent.experts.owners.router import Router, RouterExamples, caption_vectors, train_router
+from decent.experts.owners.router import RouterExamples, caption_vectors, load_router, train_router
 from decent.files import digests
 from decent.files.text_files import make_printable, normalise_text
 from decent.files.writing import read_stored, write_atomic, write_stored
@@ -165,20 +165,22 @@ def _commit_staged_files(folder: Path) -> None:
     shutil.rmtree(new)
 
 
+def find_experts(folder: Path) -> dict[str, Path]:
+    """Return the folders of an ensemble's experts by their names, or that of a single expert."""
+    experts = {name: folder / EXPERTS / name for name in read_index(folder).experts}
+    return experts or {folder.resolve().name: folder}
+
+
 def open_mixture(folder: Path, base: BasePipeline) -> Mixture:
     """Load the ensemble or single expert in `folder` on top of the pretrained model `base`."""
-    index = read_index(folder)
-    experts = {name: folder / EXPERTS / name for name in index.experts}
-    mixture = _load_experts(base, experts or {folder.resolve().name: folder})
+    experts = find_experts(folder)
+    mixture = _load_experts(base, experts)
     if len(experts) < 2:
         return mixture
     with ModelError.about(folder / ROUTER, remedy=f"run `decent experts combine -o {folder}`"):
-        if digests.compute_digest(folder / ROUTER) != index.router:
+        if digests.compute_digest(folder / ROUTER) != read_index(folder).router:
             raise ValueError("the router does not match the digest in ensemble.json")
-        tensors = load_file(folder / ROUTER)
-        sizes = tensors["first.weight"].shape[1], tensors["caption.weight"].shape[1]
-        router = Router(*sizes, len(experts)).eval().requires_grad_(False)
-        router.load_state_dict(tensors)
+        router = load_router(folder / ROUTER, len(experts))
     return Mixture(base, mixture.names, mixture.shares, router)
 
 

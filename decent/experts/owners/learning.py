@@ -19,7 +19,7 @@ from decent.errors import RuntimeFault
 from decent.experts.data.decoding import Tell, ignore_message
 from decent.experts.owners import adapters
 from decent.experts.owners.base import BasePipeline, Inputs, PictureSize, join_inputs
-from decent.experts.owners.pictures import SizeBucket, read_pictures
+from decent.experts.owners.pictures import SizeBucket, encode_captions, read_pictures
 from decent.experts.owners.snapshots import ExpertPreviews, folder_of_step
 from decent.experts.owners.unfinished import UNFINISHED, TrainingCheckpoint
 from decent.learning.recipe import Recipe, learning_rate_factor
@@ -67,7 +67,13 @@ def train_lora_expert(
     caption = next(iter(lesson.captions), "")
     side = lesson.side or base.native_side_px
     buckets = read_pictures(source, base, side, caption, tell)
-    inputs = _encode_captions(base, buckets, tell)
+    needed = {
+        (bucket.size, line)
+        for bucket in buckets
+        for text in bucket.captions
+        for line in ("", *text.splitlines())
+    }
+    inputs = encode_captions(base, needed, tell)
     previews = ExpertPreviews(base, out, caption, side) if lesson.preview_every else None
     base.keep_only_denoiser(and_autoencoder=previews is not None)
     torch.manual_seed(lesson.seed)
@@ -102,26 +108,6 @@ def train_lora_expert(
         (out / UNFINISHED).unlink(missing_ok=True)
         if previews is not None:
             previews.draw(lesson.steps, tell)
-
-
-def _encode_captions(
-    base: BasePipeline, buckets: Sequence[SizeBucket], tell: Tell
-) -> dict[tuple[PictureSize, str], Inputs]:
-    """Precompute the denoiser's conditioning for each picture size and each line of a caption."""
-    needed = {
-        (bucket.size, line)
-        for bucket in buckets
-        for caption in bucket.captions
-        for line in ("", *caption.splitlines())
-    }
-    if not base.has_text and any(line for _, line in needed):
-        tell(f"captions are ignored: {base.name} takes none", lasting=True)
-    inputs = {}
-    for number, (size, caption) in enumerate(sorted(needed)):
-        if base.has_text:
-            tell(f"encoding captions: {number} of {len(needed)}")
-        inputs[size, caption] = base.conditioning_inputs(caption, size)
-    return inputs
 
 
 def _batches(

@@ -12,9 +12,9 @@ import torch
 from torch import Tensor
 
 from decent.errors import TaskError
-from decent.experts.data.decoding import Tell, decode_all
+from decent.experts.data.decoding import Tell, decode_all, ignore_message
 from decent.experts.folder.partition import find_source_images
-from decent.experts.owners.base import BasePipeline, PictureSize
+from decent.experts.owners.base import BasePipeline, Inputs, PictureSize
 
 WIDEST = 2.0
 """the largest ratio of a bucket's sides"""
@@ -45,10 +45,13 @@ def nearest_size(sizes: list[PictureSize], width: int, height: int) -> PictureSi
 
 
 def read_pictures(
-    source: str, base: BasePipeline, side: int, caption: str, tell: Tell
+    source: str, base: BasePipeline, side: int, caption: str, tell: Tell, held_out: bool = False
 ) -> list[SizeBucket]:
     """Encode the pictures in a folder, an archive or a data set. Those without a caption of their
-    own get `caption`. Raises TaskError if there are none."""
+    own get `caption`. Raises TaskError if there are none.
+
+    If some pictures are set aside for tests, they are left out, or with `held_out` all others are.
+    """
     if side % base.size_multiple:
         raise TaskError(
             f"--size {side} is not a multiple of {base.size_multiple}, as {base.name} needs",
@@ -58,9 +61,13 @@ def read_pictures(
     items = find_source_images(name, {}, tell)
     if items is None:
         raise TaskError(f"{source} is not a picture folder or archive", remedy="check the path")
+    is_test = held_out and any(
+        each.test for each in find_source_images(name, {}, ignore_message) or ()
+    )
+    chosen = (each._replace(test=False) for each in items if each.test == is_test)
     fit = partial(nearest_size, bucket_sizes(side, base.size_multiple))
     buckets: dict[PictureSize, SizeBucket] = {}
-    for item, pixels in decode_all((each for each in items if not each.test), source, fit, tell):
+    for item, pixels in decode_all(chosen, source, fit, tell):
         size = PictureSize(pixels.shape[2], pixels.shape[1])
         bucket = buckets.setdefault(size, SizeBucket(size))
         [latent] = base.encode(torch.from_numpy(pixels)[None] / 127.5 - 1)
@@ -70,3 +77,17 @@ def read_pictures(
     sizes = ", ".join(f"{n} of {size.width} × {size.height}" for size, n in counts.most_common())
     tell(f"pictures: {sizes}", lasting=True)
     return [*buckets.values()]
+
+
+def encode_captions(
+    base: BasePipeline, needed: set[tuple[PictureSize, str]], tell: Tell
+) -> dict[tuple[PictureSize, str], Inputs]:
+    """Precompute the denoiser's conditioning for each pair of a picture size and a caption."""
+    if not base.has_text and any(caption for _, caption in needed):
+        tell(f"captions are ignored: {base.name} takes none", lasting=True)
+    inputs = {}
+    for number, (size, caption) in enumerate(sorted(needed)):
+        if base.has_text:
+            tell(f"encoding captions: {number} of {len(needed)}")
+        inputs[size, caption] = base.conditioning_inputs(caption, size)
+    return inputs

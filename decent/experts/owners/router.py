@@ -6,9 +6,11 @@ Unlike the routers in `model.networks`, it takes latents of any height and width
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 import torch
+from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn.functional import (
     adaptive_avg_pool2d,
@@ -73,6 +75,16 @@ class Router(nn.Module):
         features = self.first(adaptive_avg_pool2d(x, SIDE)) * (1 + scale) + shift
         logits: Tensor = self.body(features) + self.caption(captions)
         return logits
+
+
+def load_router(file: Path, experts: int) -> Router:
+    """Load a trained router for this number of `experts`."""
+    tensors = load_file(file)
+    sizes = tensors["first.weight"].shape[1], tensors["caption.weight"].shape[1]
+    with torch.random.fork_rng([]):  # the initial weights are not used
+        router = Router(*sizes, experts)
+    router.load_state_dict(tensors)
+    return router.eval().requires_grad_(False)
 
 
 def train_router(
