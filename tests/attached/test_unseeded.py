@@ -208,7 +208,8 @@ def test_numbers_that_are_drawn_between_a_step_and_a_sampler_differ(project: Pro
 
 IN_ONE_PROCESS = """
 import multiprocessing, pickle, sys
-from decent.runtime.shared import patching, unseeded
+from decent.runtime.shared import patching
+from decent.runtime.training_process import unseeded
 sys.path += ["site-packages", "."]
 unseeded.install(7)
 assert not patching.missing

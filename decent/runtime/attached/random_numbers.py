@@ -23,8 +23,8 @@ import torch
 from torch import Tensor
 from torch.utils import data
 
-from decent.runtime.shared.unseeded import CREATED, SEEDS, seed_from_system
 from decent.runtime.training_process.seeding import set_seeds
+from decent.runtime.training_process.unseeded import CREATED, SEEDS, seed_from_system
 from decent.schedule import stream
 
 PLAIN_SAMPLERS = (

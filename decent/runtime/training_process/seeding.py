@@ -26,7 +26,7 @@ from decent.files.run_folder import RunFolder
 from decent.files.worker_log import say
 from decent.model.inventory import ParameterInventory
 from decent.model.model_file import save_run_model
-from decent.runtime.shared import unseeded
+from decent.runtime.training_process import unseeded
 from decent.runtime.world import World
 from decent.schedule import stream
 
