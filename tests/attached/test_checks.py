@@ -80,7 +80,7 @@ REPAIRED = {
 @pytest.mark.parametrize("habit", REPAIRED)
 def test_a_habit_is_served(project: Project, habit: str) -> None:
     both = Comparison(project, REPAIRED[habit])
-    if habit == "few labels":  # parts have unequal numbers of them; the excess is 0.04 ± 0.03
+    if habit == "few labels":  # a worker only estimates how many the other part has
         both.margin = 0.2
     run = both.check_same_job(2)
     both.check_divided(2)

@@ -390,6 +390,49 @@ def test_parts_without_labels_are_left_out(name: str) -> None:
     assert (tracker.EMPTY in workers.trackers[0].differences) == (name != "clamped")
 
 
+OVER_TOKENS: dict[str, Callable[[Batch, Tensor], Tensor]] = {
+    "masked": lambda b, mask: (b.squares * mask).sum() / mask.sum(),
+    "counted on the host": lambda b, mask: (b.squares * mask).sum() / int(mask.sum()) / 3,
+    "divided first": lambda b, mask: (b.squares * mask / mask.sum()).sum(),
+    "selected": lambda b, mask: b.squares[mask].mean(),
+    "selected for torch": lambda b, mask: f.mse_loss(b.z[mask], b.y[mask]),
+    "ignored": lambda b, mask: f.cross_entropy(b.z.view(-1, 2), mask[:, :8].flatten() * 100 - 100),
+    "with a penalty": lambda b, mask: b.squares[mask].mean() + 1e-4 * b.penalty,
+}
+
+
+@pytest.mark.parametrize("parts", [(8, 8), (12, 4), (4, 4, 4, 4)], ids=str)
+@pytest.mark.parametrize("name", OVER_TOKENS)
+def test_long_and_short_samples_weigh_as_in_the_whole_batch(
+    name: str, parts: tuple[int, ...]
+) -> None:
+    """One sample in eight is long. Long and short samples each have an offset in their outputs.
+
+    Its gradient is the weight of those samples in the loss.
+    """
+    offsets = torch.zeros(2, requires_grad=True)
+
+    def loss(b: Batch) -> Tensor:
+        is_long = b.x[:, 0] > 1.15
+        mask = is_long[:, None] | (torch.arange(SIZE) == 0)
+        z = 0 * b.z + offsets[is_long.long(), None] * (torch.arange(SIZE) % 2 == 0)
+        return OVER_TOKENS[name](b._replace(y=torch.ones_like(z), z=z + 1e-9 * b.z), mask)
+
+    workers = Workers(loss, parts)
+
+    def weights(x: Tensor, tracker: LossTracker | None = None) -> Tensor:
+        offsets.grad = None
+        workers.gradient(x, x, tracker)
+        return offsets.grad * len(x) / SIZE
+
+    together, whole, uncorrected = torch.zeros(3, 2)
+    for x in torch.randn(150, SIZE, SIZE):
+        whole = whole + weights(x)
+        together = together + sum(map(weights, x.split(parts), workers.trackers))
+        uncorrected = uncorrected + sum(map(weights, x.split(parts)))
+    assert torch.dist(together, whole) < torch.dist(uncorrected, whole) / 2
+
+
 def test_a_real_divergence_is_not_hidden() -> None:
     workers = Workers(NAMED["masked mean"][0], (8, 8))
     nn.init.constant_(workers.model[0].bias, math.nan)

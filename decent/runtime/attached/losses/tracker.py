@@ -9,8 +9,8 @@ from torch import Tensor
 
 from decent.runtime.attached.losses.batch_norm import has_flat_norm
 from decent.runtime.attached.losses.coupling import couples_samples
-from decent.runtime.attached.losses.empty import EmptyParts
 from decent.runtime.attached.losses.history import TermHistory
+from decent.runtime.attached.losses.labels import LabelCounts
 from decent.runtime.attached.losses.scale import Reading, Scale
 from decent.runtime.attached.losses.terms import Group, Terms
 
@@ -23,9 +23,8 @@ POWERS = {Scale.SUM: 1, Scale.SHARED: -1}
 KEY = "decent"
 """marks a term that has its factor, because two losses may share it"""
 COUNTED = (
-    "the loss is a mean over tokens or labels, and each worker takes it over its own part, as "
-    "under DDP. So samples with few of them weigh more than alone; --set work.batches=whole avoids "
-    "that"
+    "the loss is a mean over tokens or labels, and each worker can count only those of its own "
+    "part. So samples may not weigh exactly as much as alone; --set work.batches=whole avoids that"
 )
 ASSUMED = (
     "{why}, so decent assumes that it is a {kind} over samples. Otherwise use --set "
@@ -58,7 +57,7 @@ class LossTracker:
         self._stated = stated
         self._batches = 0
         self._histories: dict[Hashable, TermHistory] = {}
-        self._empty_parts: dict[int, EmptyParts] = {}
+        self._labels: dict[int, LabelCounts] = {}
 
     @property
     def needs_other_size(self) -> bool:
@@ -86,13 +85,13 @@ class LossTracker:
         if not terms.groups or whole < 2:
             return 1.0
         histories = [self._measure(loss, terms, call, key, size, whole) for key in terms.groups]
-        if call not in self._empty_parts:
-            self._empty_parts[call] = EmptyParts(loss.item())
+        if call not in self._labels:
+            self._labels[call] = LabelCounts(loss.item())
         if size == whole:
             return 1.0
-        empty = self._empty_parts[call]
-        empty.add(loss)
-        if empty.was_nan:
+        labels = self._labels[call]
+        labels.add(loss)
+        if labels.was_nan:
             self._name(EMPTY)
         groups = [*zip(terms.groups.values(), histories, strict=True)]
         sample_terms = sum(len(group.edges) for group, each in groups if not each.ignores_batch)
@@ -104,14 +103,14 @@ class LossTracker:
             if not (power or history.ignores_batch):
                 are_sums = False
                 if sample_terms == 1:
-                    factor = empty.factor(size / whole, history.scale is Scale.COUNTED)
+                    factor = labels.factor(group, size, whole, history.scale is Scale.COUNTED)
             if factor != 1:
                 _multiply_gradients(group, factor)
         return whole / size if are_sums else 1.0
 
     def on_skipped_parts(self, count: int) -> None:
         """Note parts on which the script has not trained, as it may if they have no labels."""
-        for each in self._empty_parts.values():
+        for each in self._labels.values():
             each.add_skipped(count)
         self._name(SKIPPED)
 
