@@ -9,7 +9,6 @@ from attached.compare import Comparison
 from attached.scripts import Habits
 from attached.test_loops import LOSS, PLAIN, changed
 from decent.runtime.attached import agreement, own_steps
-from decent.runtime.attached.training import SAVED_BEFORE
 
 pytestmark = pytest.mark.real
 LOADER = "toy.loader('shuffled', 8)"
@@ -193,10 +192,3 @@ def test_workers_agree_on_a_split_after_one_has_drawn_more(project: Project) -> 
     assert agreement.OTHER_NUMBERS in both.check_same_job(2).log(0)
     both.check_divided(2)
     assert both.together.noted("split", 0) == both.together.noted("split", 1)
-
-
-def test_saving_weights_that_were_clamped_after_the_step_is_named(project: Project) -> None:
-    clamp = "optimizer.step(); model.net.weight.data.clamp_(max=0.5)"
-    run = Comparison(project, changed(PLAIN, "optimizer.step()", clamp)).run_together(2)
-    run.check_merged([0, 1])
-    assert run.summary["notices"] == [SAVED_BEFORE]

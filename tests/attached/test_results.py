@@ -192,6 +192,12 @@ def test_the_output_goes_on_when_the_first_worker_dies(project: Project) -> None
     assert "The script has changed them since, by about" in command.output
 
 
+def test_another_trainer_prints_the_logs_when_the_first_worker_dies(project: Project) -> None:
+    dying = AT_BATCH.format(number=20, action="os._exit(1)").replace("ME == 1", "ME == 0")
+    run = Comparison(project, dying + TRAINER).run_together(2, may_die=[0])
+    assert [run.log(me).count("'eval_loss'") for me in (0, 1)] == [1, 2]
+
+
 STOPPING = {
     "transformers": changed(
         TRAINER,

@@ -153,6 +153,8 @@ class _StepCallback(callbacks.EvaluationRecorder):
 
     def on_log(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """Merge before the Trainer loads its best checkpoint, which the main process has saved."""
+        if not is_main() and has_main_died():  # the Trainer prints only in the main process
+            print(given["logs"])
         if "train_runtime" not in given["logs"]:
             return
         self._script.merge()
