@@ -43,7 +43,7 @@ from decent.worker.continuous.screen import OutlierDecision, OutlierScreen
 from decent.worker.handover import ModelCopyLag
 from decent.worker.pace import StepClock
 from decent.worker.slots import Array
-from decent.worker.wire.messages import Report, Stage
+from decent.worker.wire.messages import Part, Report, Stage, Training
 
 from .common import examples
 from .ledgers import Ledgers, as_written
@@ -383,6 +383,22 @@ def test_a_held_change_is_compared_with_the_changes_that_a_peer_has_made_then(
     screen.measure(0, np.full(4, size), norm=0.5, step=1, written=False, planned=1)
     assert screen.decide(1, [peer(0, 0.0, 0.0)]) is OutlierDecision.HOLD
     assert screen.decide(15, [peer(15, 0.06, 0.2)]) is decision
+
+
+@pytest.mark.parametrize("first_s", [0.03, 0.06, 0.1, 0.2])
+def test_the_first_change_of_an_unchanged_script_is_not_held_until_a_heartbeat(
+    first_s: float,
+) -> None:
+    """The first step is larger than the model, so worker 0 waits for a report of worker 1."""
+    initial = np.tile(START / 100, (2, 1))
+    c = make(2, descend, initial=initial, paces=[Pace(0.02), Pace(first_s)], steps=100)
+    for worker in c.workers.values():
+        worker.run_progress.training = Training(part=Part())
+    held_s = 0.0
+    for tick in range(1, 150):
+        c.run(tick / 100)
+        held_s += 0.01 * means(c.workers[0]).replica.screen.holds
+    assert 0 < held_s < first_s + 0.2
 
 
 def test_a_worker_that_diverges_slowly_is_left_out_when_the_others_have_calmed_down() -> None:
