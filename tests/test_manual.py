@@ -38,6 +38,15 @@ NOT_RUN_HERE = {
     "decent launch --invite 1 --wait 1": "launcher/test_friends.py runs it with a second machine",
 }
 """beginnings of commands, with the reason"""
+CELL = """
+import torch
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for batch in torch.utils.data.DataLoader(torch.randn(64, 4), 8):
+    optimizer.zero_grad()
+    model(batch).square().mean().backward()
+    optimizer.step()
+"""
 SFT_SETTINGS = """
 model_name_or_path: EleutherAI/pythia-14m
 dataset_name: chats
@@ -81,6 +90,8 @@ def write_files_of_reader(page: Path, folder: Path) -> None:
         for number in range(100):
             pixels = draws.integers(256, size=(32, 32, 3), dtype=np.uint8)
             Image.fromarray(pixels).save(folder / "photos" / label / f"{number}.png")
+    cell = {"cell_type": "code", "metadata": {}, "source": CELL}
+    (folder / "train.ipynb").write_text(json.dumps({"nbformat": 4, "cells": [cell]}))
     (folder / "sft.yaml").write_text(SFT_SETTINGS)
     (folder / "chats").mkdir()
     rows = [json.dumps({"text": f"Twice {number} is {2 * number}."}) for number in range(40)]
