@@ -25,7 +25,9 @@ MARGIN = 0.1
 """for the root of the mean squared error, which is about 2 for an untrained model.
 
 The workers begin with the weights and the order of samples of the run alone, so that is their
-reference. Their excess is usually below 0.04, also on busy cores. `pytest -rP` shows it.
+reference. With five times as many busy processes as cores, the excess was below 0.04 in 71 of 72
+runs that have this margin, and 0.21 in one. So under such a load, about one comparison in 70 fails
+by chance. `pytest -rP` shows each excess.
 """
 
 
