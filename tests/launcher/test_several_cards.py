@@ -30,7 +30,7 @@ print("trained on card", card)
 torch.save(model.state_dict(), "result.pt")
 """
 LACKS_ROOM = "can run 3 workers, but the run has room for 2"
-TRAINS = r"training: .*step \d\d"
+TRAINS = r"training: .*steps? \d\d"
 
 
 @pytest.fixture
