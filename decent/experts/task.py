@@ -5,8 +5,9 @@
     folder = "runs/ensemble"            written by `decent experts partition`
     expert = 3                          or another of these names
 
-    3, "expert_3"   a flow on cluster 3 alone        "dense"      a flow on all data
+    3, "expert_3"   a flow on cluster 3 alone        "common"     the flow that experts start from
     "router"        p(k | x_t, t, c)                 "student"    a flow taught by the experts
+    "dense", "dense_time"       flows on all data, with the ensemble's FLOPs and with its time
 
 With schedule = "never" and merge = "apart", a worker trains one network by itself. The result is
 the same to the bit on any machine, whatever else is trained and however often training is
@@ -18,15 +19,12 @@ Otherwise all workers divide the samples and exchange models, and the merged mod
 and batch size are those of the run; everything else is taken from the ensemble's settings. Only
 networks that are trained alone have weights that are averaged over time.
 
-The batches of the dense model are as large as those of all K experts together, and those of the
-student a quarter of that. So the dense model and the experts see the same amount of data in the
-same number of steps.
-
 Networks for images draw previews meanwhile (`previews`), which do not influence the training.
 """
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator
 from functools import cached_property, partial
 from itertools import count
@@ -39,20 +37,28 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from decent.config import Config, MergeTable, RuntimeTable, ScheduleTable, TaskTable
-from decent.errors import ConfigError, TaskError
+from decent.errors import ConfigError, InputWarning, ModelError, TaskError
 from decent.experts.data.cache import LazyRows
 from decent.experts.folder import manifest, start, store
 from decent.experts.folder.partition import Partition, open_partition
-from decent.experts.folder.store import DENSE, ROUTER, STUDENT, NetworkRecord
 from decent.experts.model import flow
 from decent.experts.model import settings as reading
 from decent.experts.model.flow import Model
 from decent.experts.model.networks import example_condition
-from decent.experts.model.pretrained import is_pretrained
+from decent.experts.model.records import (
+    BASELINES,
+    COMMON,
+    ROUTER,
+    SINGLE_MODELS,
+    STUDENT,
+    NetworkRecord,
+)
 from decent.experts.model.sampling import draw_from_experts
 from decent.experts.model.settings import RouterTable, Settings, TrainingTable
-from decent.experts.training.evaluation import PairedLoss, held_out_samples, multiply_adds
+from decent.experts.training.budget import baseline_steps, multiply_adds
+from decent.experts.training.evaluation import PairedLoss, held_out_samples
 from decent.experts.training.previews import Previews, PreviewTrainer, has_previews
+from decent.experts.training.recipes import describe_untrained, training_table
 from decent.learning import Trainer
 from decent.learning.recipe import FlatAdamW
 from decent.learning.shards import divide_evenly
@@ -60,20 +66,6 @@ from decent.model.modules import evaluation_mode
 
 CHECKPOINT_EVERY = 500
 """steps between checkpoints"""
-
-
-def _training_table(settings: Settings, name: str) -> TrainingTable:
-    """Return the default settings for training the network called `name`."""
-    if name == ROUTER:
-        return settings.router
-    table = settings.expert
-    if name not in (DENSE, STUDENT):
-        return table
-    all_experts = table.batch_size * settings.partition.experts
-    size = all_experts if name == DENSE else max(all_experts // 4, table.batch_size)
-    size += -size % max(table.micro_batch, 1)  # the next multiple
-    start = table.start if is_pretrained(table.start) else ""  # an expert knows only its cluster
-    return msgspec.structs.replace(table, batch_size=size, start=start)
 
 
 def training_config(
@@ -89,13 +81,16 @@ def training_config(
     It follows the settings in the ensemble's `folder`, except for the arguments that are given.
     """
     chosen = reading.read_settings(folder)
-    table = _training_table(chosen, name)
+    table = training_table(chosen, name)
+    batch_size = batch_size or table.batch_size
+    if name in BASELINES and not steps:
+        steps = baseline_steps(open_partition(folder), name, batch_size)
     options = {"folder": str(folder), "expert": name, "from_experts": from_experts}
     return Config(
         seed=chosen.seed,
         workers=1,
         steps=steps or table.steps,
-        batch_size=batch_size or table.batch_size,
+        batch_size=batch_size,
         task=TaskTable(name=f"{__name__}:Expert", options=options),
         schedule=ScheduleTable(name="never"),
         merge=MergeTable(name="apart"),
@@ -103,8 +98,17 @@ def training_config(
     )
 
 
+def check_has_common(folder: Path) -> None:
+    """Raise ConfigError if the experts in `folder` would not use a common model."""
+    if not reading.read_settings(folder).common_steps:
+        raise ConfigError(
+            f"the experts of {folder} are set to train without a common model",
+            remedy=f"give a number of steps under [common] in {folder / reading.FILE}",
+        )
+
+
 class Expert:
-    """The task of training one network of an ensemble: expert, router, dense model or student."""
+    """The task of training one network of an ensemble, such as an expert or the router."""
 
     name: ClassVar[str] = "expert"
 
@@ -127,11 +131,14 @@ class Expert:
         self._from_experts = from_experts
         if expert is not None:
             known = [*map(store.expert_name, range(self._opened_partition.manifest.experts))]
-            if self.which not in (*known, ROUTER, DENSE, STUDENT):
+            known += [ROUTER, *SINGLE_MODELS]
+            if self.which not in known:
                 raise ConfigError(
                     f"there is no {self.which} in {folder}",
-                    remedy=f"choose {', '.join(known)}, router, dense or student",
+                    remedy=f"choose one of {', '.join(known)}",
                 )
+            if self.which == COMMON:
+                check_has_common(self.folder)
 
     @cached_property
     def which(self) -> str:
@@ -196,7 +203,7 @@ class Expert:
 
     @cached_property
     def _training_table(self) -> TrainingTable:
-        return _training_table(self._settings, self.which)
+        return training_table(self._settings, self.which)
 
     @cached_property
     def _log_pi(self) -> Tensor | None:
@@ -208,22 +215,38 @@ class Expert:
     @cached_property
     def _record(self) -> NetworkRecord:
         """The description of the untrained network: its architecture, shapes and options."""
-        found = self._opened_partition.manifest
-        classes = found.classes if self._settings.data.conditional else 0
-        outputs = found.experts if self.which == ROUTER else None
-        return start.describe_network(
-            self._training_table,
-            self._opened_partition.shape,
-            classes,
-            outputs,
-            self._opened_partition.text,
-        )
+        return describe_untrained(self._opened_partition, self.which)
+
+    @cached_property
+    def _common_digest(self) -> str:
+        """The digest of the common model that this network starts from; empty if there is none."""
+        if not self.which.startswith("expert_") or not self._settings.common_steps:
+            return ""
+        if not store.is_trained(self.folder, COMMON):
+            warnings.warn(
+                "the common model is not trained, so the experts start without it. First run "
+                f"`decent experts train {self.folder} --common`, or set common.steps = 0",
+                InputWarning,
+                stacklevel=1,
+            )
+            return ""
+        return store.record(self.folder / COMMON).digest
 
     # model and data
 
     def model(self) -> nn.Module:
         """Return the network as it is before training."""
-        return start.build_network(self._record, self._training_table.start)
+        module = start.build_network(self._record, self._training_table.start)
+        if self._common_digest:
+            common, record = store.load(self.folder / COMMON, digest=self._common_digest)
+            place = f"{COMMON} of {self._opened_partition.manifest.arrays}"
+            if record.place != place or not record.has_architecture_of(self._record):
+                raise ModelError(
+                    f"{self.folder / COMMON} was trained with another network or other data",
+                    remedy=f"run `decent experts train {self.folder} --common --again`",
+                )
+            module.load_state_dict(common.state_dict())
+        return module
 
     def data(self, worker: int, workers: int) -> TensorDataset:
         """Return a worker's part of the samples: latents, clusters, and conditions if there are
@@ -331,6 +354,9 @@ class Expert:
             self._record,
             ema=None if trainer.recipe is None else trainer.recipe.ema or None,
             steps=trainer.steps,
+            batch_size=trainer.batch_size,
+            workers=trainer.workers,
+            common=self._common_digest,
             seed=trainer.seed,
             loss=trainer.loss,
             seconds=round(trainer.seconds, 3),

@@ -70,6 +70,7 @@ class Trainer:
     ) -> None:
         self.task = task
         self.worker = worker
+        self.workers = workers
         self.seed = seed
         self.recipe = recipe
         self.steps = 0
@@ -77,7 +78,7 @@ class Trainer:
         """time spent in steps"""
         self.loss = math.nan
         """moving average of the loss"""
-        self._batch_size = batch_size
+        self.batch_size = batch_size
         self.parts = 1 if recipe is None else count_micro_batches(batch_size, recipe.micro_batch)
         """the number of micro-batches in a batch"""
         self._name = named[-1] if named else f"worker {worker}"
@@ -154,7 +155,7 @@ class Trainer:
     def _start_batches(self, drawn: int) -> None:
         """Start the batch iterator, skipping the first `drawn` micro-batches."""
         self._drawn = drawn
-        size = self._batch_size // self.parts
+        size = self.batch_size // self.parts
         if hasattr(self.task, "batches"):
             self._stream = self.task.batches(self._data, size)
         else:
@@ -262,7 +263,7 @@ class Trainer:
         They are drawn independently of the batches for training.
         """
         rng = stream(self.seed, "recalibration", self.worker)
-        return list(islice(endless_batches(self._data, self._batch_size, rng), count))
+        return list(islice(endless_batches(self._data, self.batch_size, rng), count))
 
     def keep(self) -> None:
         """Let the task save the final model, if it has a `keep` method."""
@@ -321,7 +322,7 @@ class Trainer:
         """Return the steps to train: `steps`, or enough for the task's `planned_epochs`."""
         epochs = getattr(self.task, "planned_epochs", 0)
         if epochs:
-            steps = math.ceil(epochs * self.samples / self._batch_size)
+            steps = math.ceil(epochs * self.samples / self.batch_size)
             if self.recipe is not None:
                 self.recipe = replace(self.recipe, steps=steps)
         return steps

@@ -22,7 +22,8 @@ from decent.experts.launch import parallel
 from decent.experts.model.flow import expert_loss, router_loss, student_loss
 from decent.experts.model.networks import build_network
 from decent.experts.model.settings import Settings, TrainingTable
-from decent.experts.training.evaluation import PairedLoss, calibration, multiply_adds, prior_error
+from decent.experts.training.budget import multiply_adds
+from decent.experts.training.evaluation import PairedLoss, calibration, prior_error
 from decent.learning import Trainer
 from decent.learning.recipe import FlatAdamW
 from decent.model import devices

@@ -18,13 +18,13 @@ from decent.experts.model import settings
 from decent.experts.model.ensemble import Ensemble
 from decent.experts.model.sampling import bits_per_dimension, log_likelihood
 from decent.experts.output import picture_grid
+from decent.experts.training.budget import multiply_adds
 from decent.experts.training.evaluation import (
     PairedLoss,
     distance_to_cluster_prior,
     estimate_mean,
     evaluate,
     frechet_distance,
-    multiply_adds,
 )
 from decent.experts.training.quality import SampleQuality
 

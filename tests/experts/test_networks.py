@@ -8,7 +8,7 @@ from torch import nn
 
 from decent.errors import ModelError
 from decent.experts.model.networks import build_network, position_embedding
-from decent.experts.training.evaluation import multiply_adds
+from decent.experts.training.budget import multiply_adds
 
 MADE = [("mlp", (6,), {}), ("mlp", (1, 4, 4), {"width": 8}), ("dit", (2, 8, 12), {"width": 16})]
 

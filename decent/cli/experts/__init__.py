@@ -168,19 +168,27 @@ def _training_command(short_help: str, *more: Any) -> Callable[[options.Command]
         help="Number of experts to train at the same time.  [one per core, or per device]",
     ),
     click.option(
-        "--dense", is_flag=True, help="Train one model on all data instead, to compare with."
+        "--common", is_flag=True, help="Train only the model that the experts start from."
+    ),
+    click.option(
+        "--dense",
+        is_flag=True,
+        help="Train single models to compare with instead: one with the ensemble's FLOPs, and one "
+        "with its time.",
     ),
     options.steps,
     options.batch_size,
     options.devices,
 )
-def train(folder: Path, chosen: tuple[int, ...], dense: bool, **given: Any) -> None:
-    """Train the experts of the ensemble in DIR, in separate processes that share nothing.
+def train(folder: Path, chosen: tuple[int, ...], common: bool, dense: bool, **given: Any) -> None:
+    """Train the ensemble in DIR: first a common model on all data, and from there each expert on
+    its own cluster, in separate processes that share nothing.
 
     Experts that are already trained are skipped, and interrupted training continues. So repeat the
     same command to finish what is left. An expert is the same to the bit, whatever else is trained.
 
-    --steps and --batch-size are for --dense. Those of experts are in the ensemble's settings.toml.
+    --steps and --batch-size are for --dense, which trains only one model with --steps. Those of
+    experts are in the ensemble's settings.toml.
 
     \b
       decent experts train ensemble --parallel 2
@@ -188,11 +196,15 @@ def train(folder: Path, chosen: tuple[int, ...], dense: bool, **given: Any) -> N
       decent experts train ensemble --dense --device cuda
     """
     from decent.errors import ConfigError
-    from decent.experts.folder import manifest, store
+    from decent.experts.folder import manifest
+    from decent.experts.launch.parallel import needs_training
+    from decent.experts.model.records import BASELINES, COMMON, DENSE, expert_name
+    from decent.experts.model.settings import read_settings
+    from decent.experts.task import check_has_common
 
     count = manifest.read(folder).experts
-    if dense and chosen:
-        raise click.UsageError("--dense trains one model on all data: do not give --expert")
+    if sum([bool(chosen), common, dense]) > 1:
+        raise click.UsageError("give only one of --expert, --common and --dense")
     if not dense and (given["steps"] or given["batch_size"]):
         raise click.UsageError(
             "--steps and --batch-size work only with --dense. For experts, set them in the "
@@ -201,8 +213,35 @@ def train(folder: Path, chosen: tuple[int, ...], dense: bool, **given: Any) -> N
     if wrong := [k for k in chosen if k >= count]:
         message = f"there is no expert {wrong[0]}; the ensemble has {count}"
         raise ConfigError(message, remedy=f"give a number from 0 to {count - 1}")
-    names = [store.DENSE] if dense else [store.expert_name(k) for k in chosen or range(count)]
-    _train_networks(folder, list(dict.fromkeys(names)), **given)
+    if dense:
+        _train_networks(folder, [DENSE] if given["steps"] else BASELINES, **given)
+        return
+    if common:
+        check_has_common(folder)
+        _train_common(folder, given)
+        return
+    names = [*dict.fromkeys(map(expert_name, chosen or range(count)))]
+    has_work = given["again"] or any(needs_training(folder, name) for name in names)
+    repeats_all = given["again"] and not chosen
+    lacks_common = repeats_all or needs_training(folder, COMMON)
+    if has_work and lacks_common and read_settings(folder).common_steps:
+        text = "the experts start from a common model, which is trained first"
+        if chosen:
+            text += f". Other machines can skip that with a copy of {folder / COMMON}"
+        click.echo(text, err=True)
+        _train_common(folder, given | {"again": repeats_all})
+    _train_networks(folder, names, **given)
+
+
+def _train_common(folder: Path, given: dict[str, Any]) -> None:
+    """Train the common model, or wait for another command that trains it in the same folder."""
+    from decent.experts.model.records import COMMON
+    from decent.files.writing import folder_lock
+
+    with explaining_write_errors(folder / COMMON):
+        (folder / COMMON).mkdir(exist_ok=True)
+    with folder_lock(folder / COMMON, wait=True):
+        _train_networks(folder, [COMMON], **given)
 
 
 @_training_command(

@@ -222,7 +222,7 @@ def _write_images(drawing: SamplingJob, out: Path, count: int, batch: int | None
     import time
 
     from decent import observe
-    from decent.experts.model.records import DENSE, STUDENT
+    from decent.experts.model.records import SINGLE_MODELS
     from decent.experts.output.image_files import ImageFolder, batch_size
     from decent.observe.console import make_console
     from decent.runtime.shared.waiting import format_duration
@@ -233,7 +233,7 @@ def _write_images(drawing: SamplingJob, out: Path, count: int, batch: int | None
     digests = {
         name: record.digest
         for name, record in pipeline.records.items()
-        if (name == single if strategy is None else name not in (DENSE, STUDENT))
+        if (name == single if strategy is None else name not in SINGLE_MODELS)
     }
     settings = drawing.facts | drawing.settings | {"digests": digests}
     if strategy is not None:

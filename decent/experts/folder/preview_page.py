@@ -21,7 +21,7 @@ from pathlib import Path
 from PIL import Image
 
 from decent.experts.folder import manifest
-from decent.experts.model.records import DENSE, ROUTER, STUDENT, expert_name, is_trained
+from decent.experts.model.records import ROUTER, SINGLE_MODELS, expert_name, is_trained
 from decent.experts.output.picture_grid import GAP, SEEN
 from decent.files.writing import folder_lock, write_atomic
 
@@ -61,7 +61,7 @@ def remove_previews(folder: Path, name: str) -> None:
     """Delete the preview images that retraining the network `name` makes stale."""
     home = folder / FOLDER
     outdated = _previews(home, name)
-    if outdated and name not in (DENSE, STUDENT):
+    if outdated and name not in SINGLE_MODELS:
         outdated.append(home / ENSEMBLE)
     for file in outdated:
         file.unlink(missing_ok=True)
@@ -86,7 +86,7 @@ def update_page(folder: Path, ensemble: bytes | None = None) -> None:
             write_atomic(home / ENSEMBLE, ensemble)
         shares = dict(zip(names, divided.pi, strict=True))
         sections = [
-            _network_section(home, name, shares.get(name)) for name in (*names, DENSE, STUDENT)
+            _network_section(home, name, shares.get(name)) for name in (*names, *SINGLE_MODELS)
         ]
         write_atomic(home / PAGE, _render_page(folder, sections, all(trained[:-1])).encode())
 

@@ -3,7 +3,7 @@
 The names are those of a diffusers pipeline, but diffusers itself cannot load the folder.
 
     DIR/settings.toml  manifest.json  partition.safetensors  latent/  features/      by `partition`
-        expert_0/ … expert_{K−1}/  router/  student/  dense/                         by training
+        common/  expert_0/ … expert_{K−1}/  router/  student/  dense/  dense_time/   by training
 
 A network's folder contains config.json, which is its `NetworkRecord`, and
 diffusion_pytorch_model.safetensors; nothing is pickled. The record says how to build the network

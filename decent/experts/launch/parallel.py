@@ -22,7 +22,8 @@ from typing import Any, cast
 from decent.errors import InputError
 from decent.experts.folder.preview_page import remove_previews
 from decent.experts.folder.store import is_trained
-from decent.experts.launch.training_settings import check_unchanged, settings_file
+from decent.experts.launch.training_settings import budget_at_start, check_unchanged, settings_file
+from decent.experts.model.records import BASELINES
 from decent.experts.task import training_config
 from decent.files.records import Status
 from decent.files.run_folder import RunFolder
@@ -39,6 +40,11 @@ COPIED = ("state", "pid", "step", "steps", "loss")
 def run_folder(folder: Path, name: str) -> Path:
     """Return the run folder of a network whose training has not finished."""
     return folder / "training" / name
+
+
+def needs_training(folder: Path, name: str) -> bool:
+    """Return whether the network `name` is not trained, or its latest training was interrupted."""
+    return run_folder(folder, name).exists() or not is_trained(folder, name)
 
 
 def train(
@@ -64,10 +70,9 @@ def train(
         free_devices.put(devices[k % len(devices)])
     trainings = []
     for name in names:
-        out = run_folder(folder, name)
         if again:
             _remove_unfinished(folder, name)
-        if again or out.exists() or not is_trained(folder, name):
+        if again or needs_training(folder, name):
             trainings.append(_Training(folder, name, options))
     threads = ThreadPoolExecutor(parallel)
     futures = [threads.submit(training.run, free_devices) for training in trainings]
@@ -100,8 +105,12 @@ class _Training:
     def __init__(self, folder: Path, name: str, options: dict[str, Any]) -> None:
         self._folder = folder
         self._name = name
-        self._options = options
-        steps = training_config(folder, name, **options).steps
+        self._options = {key: value for key, value in options.items() if value is not None}
+        if name in BASELINES and Checkpoints(run_folder(folder, name), 0, 1).newest() is not None:
+            # The ensemble's cost, which a baseline follows, may have changed since it began.
+            self._options = budget_at_start(folder, name) | self._options
+        steps = training_config(folder, name, **self._options).steps
+        self._options["steps"] = steps
         self.status: Status = {"name": name, "state": "waiting", "step": 0, "steps": steps}
         self.interrupted = False
         """set by another thread to stop this training"""

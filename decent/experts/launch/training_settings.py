@@ -16,7 +16,13 @@ from decent.config import Config, Strict
 from decent.errors import ConfigError
 from decent.experts.folder.store import ROUTER
 from decent.experts.model import settings as reading
-from decent.experts.model.settings import RouterTable, SamplingTable, Settings, TrainingTable
+from decent.experts.model.settings import (
+    CommonTable,
+    RouterTable,
+    SamplingTable,
+    Settings,
+    TrainingTable,
+)
 from decent.files.writing import read_stored, write_stored
 from decent.launcher.resume import flatten_settings
 
@@ -37,6 +43,15 @@ class TrainingSettings(Strict, frozen=True):
 def settings_file(folder: Path, name: str) -> Path:
     """Return the file that records the settings with which the training of `name` began."""
     return folder / "training" / f"{name}.json"
+
+
+def budget_at_start(folder: Path, name: str) -> dict[str, int]:
+    """Return the steps and batch size with which an unfinished training of `name` began, if any."""
+    path = settings_file(folder, name)
+    if not path.is_file():
+        return {}
+    began_with = read_stored(path, "training_settings", TrainingSettings)
+    return {"steps": began_with.steps, "batch_size": began_with.batch_size}
 
 
 def check_unchanged(folder: Path, name: str, config: Config, resumes: bool) -> None:
@@ -67,7 +82,7 @@ def _relevant_settings(folder: Path, name: str, config: Config) -> TrainingSetti
     else:
         settings = msgspec.structs.replace(settings, router=RouterTable())
     return TrainingSettings(
-        settings=msgspec.structs.replace(settings, sampling=SamplingTable()),
+        settings=msgspec.structs.replace(settings, sampling=SamplingTable(), common=CommonTable()),
         steps=config.steps,
         batch_size=config.batch_size,
         from_experts=config.task.options.get("from_experts", 0),

@@ -24,7 +24,15 @@ WEIGHTS = "diffusion_pytorch_model.safetensors"
 LATENT = "latent"
 ROUTER = "router"
 STUDENT = "student"
+COMMON = "common"
+"""the model on all data that the experts start from"""
 DENSE = "dense"
+"""one model with the training FLOPs of the ensemble"""
+DENSE_TIME = "dense_time"
+"""one model with the training time of the ensemble, on one machine"""
+BASELINES = (DENSE, DENSE_TIME)
+SINGLE_MODELS = (*BASELINES, STUDENT, COMMON)
+"""the networks that the ensemble does not need for sampling"""
 PRETRAINED = "pretrained"
 """folder of the model of diffusers that the experts start from"""
 SOURCE = "_name_or_path"
@@ -66,6 +74,20 @@ class NetworkRecord(Strict, frozen=True):
     """the network's name, and the digest of the partition that it was trained on; set by `save`"""
     digest: str = ""
     """xxh3-128 of the safetensors file; set by `save`"""
+    batch_size: int | None = None
+    """samples in a step of each worker; None in records of earlier releases"""
+    workers: int = 1
+    """number of workers that trained it together"""
+    common: str = ""
+    """digest of the common model that this expert started from"""
+
+    def has_architecture_of(self, other: NetworkRecord) -> bool:
+        """Return whether both records build the same network. Lists count as equal to tuples."""
+        first, second = (
+            msgspec.json.encode([each.network, each.classes, each.options], order="sorted")
+            for each in (self, other)
+        )
+        return first == second
 
     def build(self) -> nn.Module:
         """Return a new network of this kind, with initial weights."""
@@ -100,5 +122,5 @@ def is_trained(folder: Path, name: str) -> bool:
 
 def trained_networks(folder: Path, experts: int) -> dict[str, NetworkRecord]:
     """Return the records of all trained networks in `folder`, by name."""
-    names = [*(expert_name(k) for k in range(experts)), ROUTER, STUDENT, DENSE]
+    names = [*(expert_name(k) for k in range(experts)), ROUTER, STUDENT, *BASELINES, COMMON]
     return {name: read_record(folder / name) for name in names if is_trained(folder, name)}

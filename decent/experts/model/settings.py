@@ -3,6 +3,7 @@
     seed
     [data] [partition]      what is learned, and how it is divided among K experts
     [expert] [router]       which networks are trained, and for how long
+    [common]                how long one model is trained before the experts branch from it
     [sampling]              defaults for drawing samples
 
 Each setting is declared here once, like the keys of `decent.config`. All values are checked before
@@ -22,7 +23,7 @@ from msgspec import Meta
 from decent import compat
 from decent.config import Strict
 from decent.errors import ConfigError
-from decent.experts.model.records import CONFIG, PRETRAINED, SOURCE
+from decent.experts.model.records import CONFIG, LATENT, PRETRAINED, SOURCE
 from decent.files.writing import read_json, write_atomic
 from decent.inputs import finder, toml, trust, validation
 from decent.inputs.numbers import LARGEST_REAL, Count, Positive, Whole
@@ -125,6 +126,14 @@ class RouterTable(TrainingTable, frozen=True):
     """Sample all clusters equally often, and correct the loss for it."""
 
 
+class CommonTable(Strict, frozen=True):
+    """The model on all data that the experts start from. It has the settings of an expert."""
+
+    steps: Whole | Literal["auto"] = "auto"
+    """Training steps of the common model. 0 trains the experts in full isolation. "auto" is as many
+    as all experts make together, or 0 with `expert.start`."""
+
+
 class SamplingTable(Strict, frozen=True):
     """Defaults for drawing samples."""
 
@@ -153,6 +162,16 @@ class Settings(Strict, frozen=True):
     expert: TrainingTable = TrainingTable()
     router: RouterTable = RouterTable()
     sampling: SamplingTable = SamplingTable()
+    common: CommonTable = CommonTable()
+
+    @property
+    def common_steps(self) -> int:
+        """The steps of the common model; 0 if there is none."""
+        if self.common.steps != "auto":
+            return self.common.steps
+        if self.expert.start:
+            return 0
+        return self.partition.experts * self.expert.steps
 
     def to_toml(self) -> str:
         """Return the complete settings as TOML."""
@@ -176,7 +195,9 @@ def load(source: str | Path | None = None, overrides: Iterable[str] = ()) -> Set
         if is_data:
             data = {"data": {"source": str(source)}}
         else:
-            data = compat.upgrade_data("settings", toml.read(path), path)
+            is_stored = path.name == FILE and (path.parent / LATENT).is_dir()
+            kind = "ensemble_settings" if is_stored else "settings"
+            data = compat.upgrade_data(kind, toml.read(path), path)
             _use_copied_model(data, path)
     for override in overrides:
         toml.apply_setting(data, override)

@@ -17,9 +17,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn.functional import cross_entropy
-from torch.utils.flop_counter import FlopCounterMode
 
 from decent.errors import ConfigError, TaskError
 from decent.experts.data.decoding import Tell, ignore_message
@@ -33,7 +32,6 @@ from decent.experts.model.strategy import Trajectories, strategy
 from decent.experts.training.quality import SampleQuality
 from decent.experts.training.quality import frechet_distance as frechet_distance
 from decent.files.writing import write_stored
-from decent.model.modules import evaluation_mode
 from decent.schedule import stream
 
 STRATEGIES = ("full", "nucleus:0.9", "threshold:0.1", "top_k:2", "top_k:1")
@@ -359,7 +357,7 @@ def entropy_in_nats(pi: Sequence[float]) -> float:
     return -sum(share * math.log(share) for share in pi if share > 0)
 
 
-# shares of clusters, and costs
+# shares of clusters
 
 
 def distance_to_cluster_prior(clusters: Tensor, pi: Sequence[float]) -> float:
@@ -370,15 +368,3 @@ def distance_to_cluster_prior(clusters: Tensor, pi: Sequence[float]) -> float:
 def _total_variation(shares: Tensor, pi: Sequence[float]) -> float:
     """Return the total variation between two distributions over the clusters."""
     return 0.5 * (shares - torch.tensor(pi, dtype=torch.float64)).abs().sum().item()
-
-
-def multiply_adds(module: nn.Module, shape: Sequence[int], condition: Tensor | None = None) -> int:
-    """Return the cost of one forward pass for one sample of `shape`, with `condition` [1] if given.
-
-    It counts the multiply-adds of matrix products, convolutions and attention.
-    """
-    like = next(module.parameters(), torch.zeros(()))
-    x = torch.zeros(1, *shape, dtype=like.dtype, device=like.device)
-    with evaluation_mode(module), FlopCounterMode(display=False) as counter:
-        module(*inputs_on_device(x.device, x, torch.full_like(x.flatten()[:1], 0.5), condition))
-    return int(counter.get_total_flops()) // 2
