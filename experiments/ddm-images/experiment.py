@@ -1,88 +1,166 @@
-"""Compare class-conditional diffusion transformers on images: experts and a router, and one dense
-model of the same size, at equal training FLOPs."""
+"""Compare experts with one model on the pixels of Fashion-MNIST, each with its own search."""
 
 from __future__ import annotations
 
-from itertools import product
+import os
+from collections.abc import Sequence
+from concurrent.futures import Executor, ProcessPoolExecutor
+from dataclasses import asdict, replace
+from multiprocessing import get_context
 from pathlib import Path
-from statistics import mean
+from statistics import mean, stdev
 from typing import Any
 
-import flows
-from torch import Tensor
+import msgspec
+from clothes_trials import Figures, Trial, load_judge, run_trial
 
 from decent.dev.reproduce import Progress, style
-from decent.experts.output import picture_grid
 
-Figures = dict[str, Any]
-DENSE = "dense"
+DEFAULT = "experts from a common model"
+DISTANCE = "Fréchet distance"
+Results = dict[Trial, Figures]
 
 
 def measure(settings: dict[str, Any], progress: Progress) -> Figures:
-    runs, evaluator = flows.run_seeds(settings, _measure_seed, progress)
-    models = flows.summarise_seeds([run["models"] for run in runs])
-    times = [run["by_time"] for run in runs]
+    base = msgspec.convert(settings["trial"], Trial)
+    judge = load_judge(base.judge_epochs)
+    starts = {name: _changed(base, drawn=0, **own) for name, own in settings["contenders"].items()}
+    with ProcessPoolExecutor(os.cpu_count(), get_context("spawn")) as pool:
+        searches = _search(starts, settings["search_rounds"], pool, progress)
+        tuned = {name: replace(_best(tried), drawn=base.drawn) for name, tried in searches.items()}
+        trials = _final_trials(tuned, settings)
+        every = [trial for own in trials.values() for trial in own]
+        results = _run_all(every, pool, lambda action, share: progress(action, 0.4 + 0.6 * share))
+    runs = {name: [results[trial] for trial in own] for name, own in trials.items()}
     return {
-        "accuracy": evaluator.accuracy, "floor": evaluator.floor, "models": models,
-        "by_time": {name: _means([each[name] for each in times]) for name in times[0]},
-        "pictures": str(flows.CACHE / "pictures"),
-        "table": flows.as_table(models, "model, guidance"),
-    }  # fmt: skip
-
-
-def _means(rows: list[list[float]]) -> list[float]:
-    return [mean(column) for column in zip(*rows, strict=True)]
-
-
-def _measure_seed(
-    settings: Figures, trained: flows.Contenders, evaluator: flows.Evaluator, progress: Progress
-) -> Figures:
-    """Measure all models with each guidance scale. Losses are those without guidance."""
-    models = {DENSE: flows.make_ensemble(trained[DENSE], "full")}
-    models |= {
-        name: flows.make_ensemble(trained["experts"], name) for name in settings["strategies"]
+        "accuracy": judge.accuracy,
+        "floor": judge.distance(judge.data.rows(slice(base.drawn))),
+        "searches": {name: _describe_search(tried) for name, tried in searches.items()},
+        "unfinished_searches": sum(bool(_untried(tried)) for tried in searches.values()),
+        "runs": runs,
+        "least_lead": {name: _least_lead(runs[DEFAULT], runs[name]) for name in tuned},
+        "table": [_row(name, trials[name][0], own, runs[DEFAULT][0]) for name, own in runs.items()],
     }
-    losses = {name: evaluator.paired(model) for name, model in models.items()}
-    rows: dict[str, flows.Row] = {}
-    points = list(product(models, settings["guidance"]))
-    for i, (name, scale) in enumerate(points):
-        progress(
-            f"samples of {name}",
-            flows.TRAINING_SHARE + (1 - flows.TRAINING_SHARE) * i / len(points),
-        )
-        drawn = evaluator.draw(models[name], settings["steps"], guidance=scale)
-        _save_pictures(
-            drawn.x, settings["rows"], evaluator.data.classes, f"{name.partition(':')[0]}-{scale:g}"
-        )
-        difference = (losses[name] - losses[DENSE]).mean().item()
-        rows[f"{name}, {scale:g}"] = {
-            "loss": losses[name].mean().item() if scale == 1 else None,
-            "loss − dense": difference if scale == 1 else None,
-            "experts per evaluation": drawn.experts, "Fréchet distance": drawn.frechet,
-            "right class": drawn.right_class,
-            "training TFLOPs": flows.training_flops(trained[DENSE if name == DENSE else "experts"])
-            / 1e12,
-        }  # fmt: skip
-    others = [name for name in models if name != DENSE]
-    by_time = {name: evaluator.paired.by_time(losses[name] - losses[DENSE]) for name in others}
-    return {"models": rows, "by_time": by_time}
 
 
-def _save_pictures(x: Tensor, rows: int, classes: int, name: str) -> None:
-    """Write the first samples, with a row for each class. Only those of the last seed are kept."""
-    first = x[: rows * classes].unflatten(0, (-1, classes)).transpose(0, 1).flatten(0, 1)
-    (flows.CACHE / "pictures").mkdir(exist_ok=True)
-    picture_grid.save(first, flows.CACHE / "pictures" / f"{name}.png", rows)
+def _changed(trial: Trial, **changes: Any) -> Trial:
+    return msgspec.convert(asdict(trial) | changes, Trial)
+
+
+def _run_all(trials: Sequence[Trial], pool: Executor, progress: Progress) -> Results:
+    """Run the trials side by side, and then those that start several workers, one at a time."""
+    results = {}
+    single = [trial for trial in trials if not trial.averaging]
+    for trial, figures in zip(single, pool.map(run_trial, single), strict=True):
+        results[trial] = figures
+        progress(f"training {len(results)} of {len(trials)}", len(results) / len(trials))
+    return results | {trial: run_trial(trial) for trial in trials if trial.averaging}
+
+
+def _search(
+    starts: dict[str, Trial], rounds: int, pool: Executor, progress: Progress
+) -> dict[str, Results]:
+    """Double and halve each contender's learning rate and batch size until all four are worse."""
+    searches: dict[str, Results] = {name: {} for name in starts}
+    due = {name: [trial] for name, trial in starts.items()}
+    for _ in range(rounds):
+        every = [trial for own in due.values() for trial in own]
+        results = _run_all(every, pool, lambda action, share: progress(f"search: {action}", 0))
+        for name, own in due.items():
+            searches[name] |= {trial: results[trial] for trial in own}
+        due = {name: _untried(tried)[:1] for name, tried in searches.items()}
+    return searches
+
+
+def _best(tried: Results) -> Trial:
+    return min(tried, key=lambda trial: tried[trial]["loss"])
+
+
+def _untried(tried: Results) -> list[Trial]:
+    """Return the neighbours of the best trial that have not run yet."""
+    best = _best(tried)
+    neighbours = [
+        replace(best, lr=best.lr * 2),
+        replace(best, lr=best.lr / 2),
+        replace(best, batch_size=best.batch_size // 2),
+        replace(best, batch_size=best.batch_size * 2),
+    ]
+    return [trial for trial in neighbours if trial not in tried]
+
+
+def _describe_search(tried: Results) -> list[Figures]:
+    return [
+        {"lr": trial.lr, "batch_size": trial.batch_size, "loss": figures["loss"]}
+        for trial, figures in tried.items()
+    ]
+
+
+def _final_trials(tuned: dict[str, Trial], settings: dict[str, Any]) -> dict[str, list[Trial]]:
+    """Return the contenders with all seeds, and their variants with the first."""
+    seeds = settings["seeds"]
+    trials = {name: [replace(own, seed=seed) for seed in seeds] for name, own in tuned.items()}
+    for name, variant in settings["variants"].items():
+        changes = dict(variant)
+        trials[name] = [_changed(trials[changes.pop("of", DEFAULT)][0], **changes)]
+    trials[DEFAULT][0] = _changed(trials[DEFAULT][0], strategies=settings["strategies"])
+    return trials
+
+
+def _least_lead(ours: list[Figures], theirs: list[Figures]) -> dict[str, float]:
+    """Return by how much our worst seed beats their best."""
+    return {
+        key: min(run[key] for run in theirs) - max(run[key] for run in ours)
+        for key in ("loss", "distance")
+    }
+
+
+def _row(name: str, trial: Trial, runs: list[Figures], default: Figures) -> Figures:
+    def estimate(key: str) -> dict[str, float]:
+        values = [run[key] for run in runs]
+        return {"mean": mean(values), "spread": stdev(values) if len(values) > 1 else 0.0}
+
+    return {
+        "model": name,
+        "loss": estimate("loss"),
+        DISTANCE: estimate("distance"),
+        "FLOPs": round(runs[0]["flops"] / default["flops"], 2),
+        "time": round(runs[0]["serial_flops"] / default["serial_flops"], 2),
+        "seconds": None if trial.averaging else round(estimate("seconds")["mean"]),
+        "batch": trial.batch_size,
+        "learning rate": trial.lr,
+    }
 
 
 def plot(figures: Figures, folder: Path) -> None:
-    for picture in sorted(Path(figures["pictures"]).glob("*.png")):
-        (folder / picture.name).write_bytes(picture.read_bytes())
-    figure, (left, right) = style.panels(2, width=5.2)
-    for name, losses in figures["by_time"].items():
-        style.line(left, [(i + 0.5) / len(losses) for i in range(len(losses))], losses, name)
-    style.guide(left, [0, 1], [0, 0])
-    style.finish(left, x="t", y="loss − dense")
-    style.bars(right, figures["table"], "model, guidance", "Fréchet distance", marked=DENSE)
-    right.axvline(figures["floor"], color=style.GREY, linestyle="--")
-    style.save(figure, folder / "quality.svg")
+    _plot_searches(figures["searches"], folder / "search.svg")
+    _plot_strategies(figures["runs"][DEFAULT][0]["strategies"], folder / "strategies.svg")
+
+
+def _plot_searches(searches: dict[str, list[Figures]], path: Path) -> None:
+    figure, panels = style.panels(2, 2)
+    for axes, (name, points) in zip(panels.flat, searches.items(), strict=True):
+        for size in sorted({point["batch_size"] for point in points}):
+            own = sorted(
+                (each["lr"], each["loss"]) for each in points if each["batch_size"] == size
+            )
+            rates, losses = zip(*own, strict=True)
+            style.line(axes, rates, losses, f"batch {size}")
+        ticks = sorted({point["lr"] for point in points})
+        style.finish(axes, x="learning rate", y="validation loss", title=name, log="x", ticks=ticks)
+    style.save(figure, path)
+
+
+def _plot_strategies(strategies: Figures, path: Path) -> None:
+    figure, panels = style.panels(3, width=3.6, height=2.4)
+    columns = {
+        "with the class": f"{DISTANCE}, with the class",
+        "without the class": f"{DISTANCE}, without it",
+        "experts per step": "experts per step, with the class",
+    }
+    for axes, (key, label) in zip(panels, columns.items(), strict=True):
+        rows = [
+            {"name": name, label: {"mean": own[key], "spread": 0.0}}
+            for name, own in strategies.items()
+        ]
+        style.bars(axes, rows, "name", label, marked="nucleus:0.9")
+    style.save(figure, path)
