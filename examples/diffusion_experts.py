@@ -1,6 +1,9 @@
-"""Train four diffusion experts and their router on handwritten digits, and draw new digits.
+"""Train diffusion experts and their router, and compare them with one model.
 
-Arguments are passed on to `decent experts partition`, such as `--set partition.experts=8`.
+    python examples/diffusion_experts.py            handwritten digits of 8 × 8 pixels
+    python examples/diffusion_experts.py clothes    Fashion-MNIST, from dataset-fashion-mnist
+
+Further arguments are passed on to `decent experts partition`, such as `--set partition.experts=8`.
 """
 
 import shlex
@@ -18,8 +21,12 @@ def experts(*arguments: str) -> None:
         sys.exit(done.returncode)
 
 
+options = sys.argv[1:]
+source = options.pop(0) if options and not options[0].startswith("-") else "digits"
 folder = time.strftime("runs/experts-%Y%m%d-%H%M%S")
-experts("partition", "digits", "-o", folder, "--set", "data.conditional=true", *sys.argv[1:])
+experts("partition", source, "-o", folder, "--set", "data.conditional=true", *options)
 experts("train", folder)
 experts("router", folder)
 experts("sample", folder, "--label", "all", "-n", "100", "-o", f"{folder}/samples.png")
+experts("train", folder, "--dense")
+experts("evaluate", folder)

@@ -38,6 +38,7 @@ def folder(tmp_path: Path) -> Path:
         f"data.source={tmp_path / 'x.npy'}", "data.latent=none", "data.validation=0.2",
         "partition.experts=3", "partition.fine=6", "partition.features=latent",
         "expert.steps=40", "expert.batch_size=8", "router.steps=40", "router.batch_size=16",
+        "common.steps=0",
     ])  # fmt: skip
     partition(chosen, tmp_path / "ensemble")
     return tmp_path / "ensemble"
@@ -198,6 +199,7 @@ def test_a_router_with_labels_needs_no_data(tmp_path: Path) -> None:
         f"data.source={__file__}:labelled", "data.latent=none", "data.conditional=true",
         "partition.experts=2", "partition.fine=4", "partition.features=latent",
         "partition.balance=inf", "expert.steps=30", "router.steps=300", "router.ema=0.95",
+        "common.steps=0",
     ])  # fmt: skip
     found = partition(chosen, tmp_path / "ensemble")
     for name in NAMES[:2]:

@@ -69,7 +69,10 @@ def test_it_is_shown_and_evaluated(stored: Stored, release: str, name: str) -> N
     assert all(module["digest"] for module in shown["modules"])
     report = json.loads(decent("experts", "evaluate", folder, "--drawn", "20", "--json").stdout)
     assert {row["name"] for row in report["rows"]} >= {"dense", "student", "full", "top_k:1"}
-    assert all(0 < row["mean"] < 3 for row in report["rows"])
+    assert all(0 < row["mean"] < 3 for row in report["rows"] if row["name"] != "ancestral")
+    ensemble, dense = report["training"]
+    assert ensemble["flops"] > 0
+    assert (dense["flops"], dense["title"]) == (None, "one model, unknown budget")
 
 
 @pytest.mark.real

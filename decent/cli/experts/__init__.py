@@ -396,11 +396,12 @@ def evaluate(
     as_json: bool,
     **given: Any,
 ) -> None:
-    """Measure how good the ensemble in DIR is, for each strategy, and also the dense model and the
-    student, if they are trained.
+    """Measure how good the ensemble in DIR is, for each strategy. It is compared with the models of
+    `train --dense`, which had the same FLOPs or the same time, and with the student.
 
     The loss is measured on held-out samples, with the same noise and noise levels for all. The
-    Fréchet distance says how much drawn samples differ from the data.
+    Fréchet distance says how much drawn samples differ from the data. DIR/comparison.png shows
+    samples of the ensemble and of those two models, from the same noise.
 
     For a folder of `learn` or `combine`, this measures the loss of the base model, of each expert
     and of the ensemble, on the pictures in --images.
@@ -429,7 +430,6 @@ def evaluate(
             raise click.UsageError("--features needs samples: leave out --drawn 0")
         latent.check_features(features, "--features")
     with observe.progress_line(make_console(stderr=True)) as tell:
-        tell("measuring losses")
         report = evaluate(
             folder, strategies, count or COUNT, device, bits or 0, drawn, features or "", tell
         )

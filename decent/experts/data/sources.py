@@ -45,6 +45,13 @@ BUILT_IN = {
     "fashion-mnist": f"{__name__}:_fashion_mnist",
     "digits": f"{__name__}:_load_digits",
 }
+CLASS_NAMES = {
+    "fashion-mnist": (
+        *("T-shirt", "trousers", "pullover", "dress", "coat"),
+        *("sandal", "shirt", "sneaker", "bag", "ankle boot"),
+    )
+}
+"""for pictures; commands take the classes of built-in data by number"""
 Rows: TypeAlias = "slice | Tensor | NDArray[np.integer[Any]]"
 CLASSES = 65_536
 """largest number of classes: networks have a vector for each, even if it has no samples"""

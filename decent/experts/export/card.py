@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from decent.experts.folder.store import DENSE, ROUTER, STUDENT, Pipeline, expert_name
+from decent.experts.model.records import COMMON
 
 HEAD = """\
 ---
@@ -34,7 +35,7 @@ them held out.{division} The latent space is `{latent}`.
 {modules}
 """
 ENSEMBLE = """\
-{experts} diffusion experts and a router, as one model. Each expert was trained by itself on its \
+{experts} diffusion experts and a router, as one model. Each expert has specialised in its \
 own part of the data. Weighted by the router, their flows are the flow of all data \
 ([arXiv:2501.05450](https://arxiv.org/abs/2501.05450))."""
 ORIGINS = {
@@ -65,6 +66,8 @@ def ensemble_model_card(name: str, pipeline: Pipeline, single: str = "") -> str:
     if not single:
         shares = {expert_name(k): f"{share:.1%}" for k, share in enumerate(pipeline.pi)}
         shares[ROUTER] = "all"
+        if COMMON in pipeline.records and any(each.common for each in pipeline.records.values()):
+            shares = {COMMON: "all; the experts started from it", **shares}
     rows = []
     for part, share in shares.items():
         found = pipeline.records[part]

@@ -10,6 +10,7 @@ from typing import Any
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from decent.experts.model.records import BASELINES
 from decent.observe.formatting import ABSENT, format_value, make_table
 
 WIDTH = 24
@@ -109,7 +110,51 @@ def render_losses(report: Mapping[str, Any]) -> RenderableType:
         for row in report["rows"]:
             bits.add_row(row["name"], _format_estimate(row["bits"], ".3f"))
         parts += [Text(), bits]
-    return Group(*parts)
+    return Group(*parts, Text(), *_render_budgets(report), Text(_conclusion(report)))
+
+
+def _render_budgets(report: Mapping[str, Any]) -> list[RenderableType]:
+    """Return a table of what the ensemble and the baselines cost to train."""
+    forms = {"steps": ",", "batch_size": ",", "flops": ".2e", "time": ".2f", "seconds": ",.0f"}
+    table = make_table("training", "steps", "batch", "FLOPs", "time", "seconds")
+    for row in report["training"]:
+        table.add_row(row["name"], *(format_value(row[key], form) for key, form in forms.items()))
+    note = (
+        "\ntime is relative, and calculated for one machine per expert; steps, FLOPs and seconds "
+        "are sums over all machines\n"
+    )
+    return [table, Text(note)]
+
+
+def _conclusion(report: Mapping[str, Any]) -> str:
+    """Say whether the ensemble beats each baseline, and where its samples are."""
+    titles = {row["name"]: row["title"] for row in report["training"]}
+    distances = {row["name"]: row["frechet"] for row in report["rows"]}
+    lines = []
+    for each in report["comparisons"]:
+        name = each["name"]
+        lines.append(f"The ensemble ({each['strategy']}) next to {titles[name]} ({name}):")
+        if each["loss"] is not None:
+            lines.append(f"  its loss is {_describe_difference(each['loss'])}")
+        if distances[name] is not None:
+            own = distances[each["strategy"]]
+            lines.append(f"  its Fréchet distance is {own:.3g} against {distances[name]:.3g}")
+    if len(report["comparisons"]) < len(BASELINES):
+        lines.append(
+            "To compare with one model at equal time and FLOPs, run `decent experts train` with "
+            "--dense, and with --again to replace an earlier one."
+        )
+    if report["picture"] is not None:
+        lines.append(f"Samples from the same noise: {report['picture']}")
+    return "\n".join(lines)
+
+
+def _describe_difference(loss: Mapping[str, float]) -> str:
+    """Put a difference of losses into words. Two standard errors count as noise."""
+    if abs(loss["mean"]) > 2 * loss["error"]:
+        word = "better" if loss["mean"] < 0 else "worse"
+        return f"{word} by {abs(loss['mean']):.4f} ± {loss['error']:.4f}"
+    return "the same, within the error"
 
 
 def render_losses_of_owners(report: Mapping[str, Any]) -> RenderableType:

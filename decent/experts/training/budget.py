@@ -44,8 +44,13 @@ def network_budget(record: NetworkRecord) -> Budget | None:
     """Return the cost of training one network; None if its record does not tell."""
     if record.batch_size is None or record.multiply_adds is None:
         return None
-    each = FLOPS_PER_MULTIPLY_ADD * record.multiply_adds * record.batch_size * record.steps
+    each = _flops_per_sample(record) * record.batch_size * record.steps
     return Budget(each * record.workers, each)
+
+
+def _flops_per_sample(record: NetworkRecord) -> int:
+    # A user's network may have no matrix product. Budgets then compare numbers of samples.
+    return FLOPS_PER_MULTIPLY_ADD * (record.multiply_adds or 1)
 
 
 def ensemble_records(divided: Partition) -> dict[str, NetworkRecord]:
@@ -72,11 +77,8 @@ def _completed(divided: Partition, name: str, record: NetworkRecord | None) -> N
         condition = example_condition(record.classes, **divided.text)
         with torch.random.fork_rng(devices=[]):
             cost = multiply_adds(record.build(), record.shape, condition)
-    return msgspec.structs.replace(
-        record,
-        batch_size=record.batch_size or table.batch_size,
-        multiply_adds=max(cost, 1),  # a user's network may have no matrix product
-    )
+    batch_size = record.batch_size or table.batch_size
+    return msgspec.structs.replace(record, batch_size=batch_size, multiply_adds=cost)
 
 
 def ensemble_budget(records: Mapping[str, NetworkRecord]) -> Budget:
@@ -95,8 +97,8 @@ def baseline_steps(divided: Partition, name: str, batch_size: int) -> int:
     """Return the steps with which the baseline `name` has the ensemble's FLOPs, or its time."""
     budget = ensemble_budget(ensemble_records(divided))
     flops = budget.flops if name == DENSE else budget.serial_flops
-    cost = _completed(divided, name, None).multiply_adds or 1
-    return max(round(flops / (FLOPS_PER_MULTIPLY_ADD * cost * batch_size)), 1)
+    step_flops = _flops_per_sample(_completed(divided, name, None)) * batch_size
+    return max(round(flops / step_flops), 1)
 
 
 def multiply_adds(module: nn.Module, shape: Sequence[int], condition: Tensor | None = None) -> int:

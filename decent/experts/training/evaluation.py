@@ -27,14 +27,21 @@ from decent.experts.folder.partition import Partition, open_partition
 from decent.experts.model import flow
 from decent.experts.model.ensemble import Ensemble, find_ensemble
 from decent.experts.model.flow import LINEAR, Model, add_noise, device_of, inputs_on_device
+from decent.experts.model.records import BASELINES
 from decent.experts.model.sampling import bits_per_dimension, log_likelihood
 from decent.experts.model.strategy import Trajectories, strategy
+from decent.experts.output.picture_grid import are_images
+from decent.experts.training.comparison import training_costs
 from decent.experts.training.quality import SampleQuality
 from decent.experts.training.quality import frechet_distance as frechet_distance
-from decent.files.writing import write_stored
+from decent.experts.training.side_by_side import draw_panels, panels_as_png
+from decent.files.writing import write_atomic, write_stored
 from decent.schedule import stream
 
 STRATEGIES = ("full", "nucleus:0.9", "threshold:0.1", "top_k:2", "top_k:1")
+ANCESTRAL = "ancestral"
+"""has no loss, so it is compared only if samples are drawn"""
+PICTURE = "comparison.png"
 COUNT = 10_000
 """largest number of samples"""
 BATCH = 1024
@@ -129,13 +136,18 @@ def evaluate(
     samples, or none if that would take long. By default it compares one strategy of each kind, and
     with `bits` the exact one.
 
+    `training` has the budgets, and `comparisons` sets each baseline against the strategy of the
+    settings, or else the first one. Unless `drawn` is 0, their images are written to `PICTURE`.
+
     Raises ConfigError for strategies without such a loss or a density, and InputError if something
     is missing.
     """
-    if not strategies:
-        strategies = ("full",) if bits else STRATEGIES
-    _check_strategies(strategies, bits, drawn != 0)
+    wants_samples = drawn != 0
+    _check_strategies(strategies, bits, wants_samples)
     pipeline = store.open_pipeline(folder, device)
+    usual = pipeline.settings.sampling.strategy
+    strategies = strategies or _default_strategies(usual, bits, wants_samples)
+    chosen = usual if usual in strategies else strategies[0]
     divided = open_partition(folder)
     held_out = has_held_out_samples(divided)
     if held_out:
@@ -144,7 +156,7 @@ def evaluate(
         x, condition, _ = divided.samples(divided.manifest.training()[:count])
     paired = PairedLoss(x, condition, divided.settings.seed)
     records = pipeline.records
-    singles = [name for name in (store.DENSE, store.STUDENT) if name in records]
+    singles = [name for name in (*BASELINES, store.STUDENT) if name in records]
     models: dict[str, Model] = {name: store.load(folder / name, device)[0] for name in singles}
     models |= {name: pipeline.ensemble(name) for name in strategies}
     each = records[store.expert_name(0)].multiply_adds or 0
@@ -152,6 +164,7 @@ def evaluate(
     losses: dict[str, Tensor | None] = {}
     active: dict[str, float] = {}
     for name, model in models.items():
+        tell(f"measuring the loss: {name}")
         has_loss = name in singles or _has_measurable_loss(name)
         losses[name] = paired(model) if has_loss else None
         active[name] = model.active if isinstance(model, Ensemble) and has_loss else 1.0
@@ -170,10 +183,7 @@ def evaluate(
     first = next((name for name, loss in losses.items() if loss is not None), None)
     for name, model in models.items():
         loss = losses[name]
-        reference = None if first is None else losses[first]
-        difference = None
-        if loss is not None and reference is not None and name != first:
-            difference = estimate_mean(loss - reference)._asdict()
+        difference = None if first is None or name == first else _difference(loss, losses[first])
         mean = {"mean": None, "error": None} if loss is None else estimate_mean(loss)._asdict()
         likely = _bits_per_dimension(
             model, x[:bits], None if condition is None else condition[:bits]
@@ -187,13 +197,55 @@ def evaluate(
         )
         row = {"name": name, **mean, "difference": difference, "frechet": distance}
         rows.append(row | {"active": active[name], "multiply_adds": cost, "bits": likely})
+    costs = training_costs(divided, records)
+    picture = None
+    if wants_samples and are_images(divided.manifest.shape):
+        shown = {row["title"]: models.get(row["name"], models[chosen]) for row in costs}
+        picture = _write_picture(divided, pipeline, shown, tell)
     return {
         "samples": len(x),
         "held_out": held_out,
         "against": first,
         "frechet": None if quality is None else quality.describe(),
         "rows": rows,
+        "training": costs,
+        "comparisons": [
+            {"name": name, "strategy": chosen, "loss": _difference(losses[chosen], losses[name])}
+            for name in BASELINES
+            if name in records
+        ],
+        "picture": picture,
     }
+
+
+def _default_strategies(usual: str, bits: int, wants_samples: bool) -> list[str]:
+    """Return one strategy of each kind and the `usual` one, as far as they can be measured."""
+    if bits:
+        return ["full"]
+    every = dict.fromkeys([*STRATEGIES, ANCESTRAL, usual])
+    return [name for name in every if wants_samples or _has_measurable_loss(name)]
+
+
+def _difference(losses: Tensor | None, others: Tensor | None) -> dict[str, float] | None:
+    """Return the mean and the error of `losses` − `others`, if both were measured."""
+    if losses is None or others is None:
+        return None
+    return estimate_mean(losses - others)._asdict()
+
+
+def _write_picture(
+    divided: Partition, pipeline: store.Pipeline, models: dict[str, Model], tell: Tell
+) -> str | None:
+    """Write the models' images side by side. Return the path, or None if it cannot be written."""
+    tell("drawing samples side by side")
+    path = divided.folder / PICTURE
+    png = panels_as_png(*draw_panels(divided, pipeline, models))
+    try:
+        write_atomic(path, png)
+    except OSError as error:  # the figures are still worth showing
+        tell(f"{path} cannot be written: {error.strerror}", lasting=True)
+        return None
+    return str(path)
 
 
 @torch.no_grad()

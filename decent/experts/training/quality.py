@@ -25,6 +25,7 @@ from decent.experts.encoding.latent import Latent
 from decent.experts.folder.partition import Partition
 from decent.experts.model.flow import Model
 from decent.experts.model.sampling import sample
+from decent.experts.model.settings import Settings
 from decent.schedule import stream
 
 COMPONENTS = 32
@@ -71,21 +72,8 @@ class SampleQuality:
 
     def __call__(self, model: Model) -> float:
         """Return the distance for samples of `model`, drawn with the ensemble's settings."""
-        table = self._settings.sampling
-        drawn = sample(
-            model,
-            (self.count, *self._latent.shape),
-            table.steps,
-            table.method,
-            condition=self._conditions,
-            guidance=1.0 if self._conditions is None else table.guidance,
-            seed=self._settings.seed,
-            batch=BATCH,
-            shift=table.shift,
-        )
-        return frechet_distance(
-            self._features_of(self._latent.decode(drawn.x).cpu()), self._reference
-        )
+        drawn = draw_decoded(model, self.count, self._conditions, self._latent, self._settings)
+        return frechet_distance(self._features_of(drawn), self._reference)
 
     def describe(self) -> dict[str, Any]:
         """Return the feature model, the sample count, and the distance between two real sets."""
@@ -94,6 +82,25 @@ class SampleQuality:
     def _features_of(self, x: Tensor) -> Tensor:
         """Return the features [N, d] of samples x [N, *S]."""
         return torch.cat([torch.from_numpy(self._model(part)) for part in torch.split(x, BATCH)])
+
+
+def draw_decoded(
+    model: Model, count: int, conditions: Tensor | None, decoder: Latent, settings: Settings
+) -> Tensor:
+    """Return decoded samples [count, *S] on the CPU. All models start from the same noise."""
+    table = settings.sampling
+    drawn = sample(
+        model,
+        (count, *decoder.shape),
+        table.steps,
+        table.method,
+        condition=conditions,
+        guidance=1.0 if conditions is None else table.guidance,
+        seed=settings.seed,
+        batch=BATCH,
+        shift=table.shift,
+    )
+    return decoder.decode(drawn.x).cpu()
 
 
 def _default_features(count: int, dimensions: int) -> str:
