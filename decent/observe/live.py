@@ -202,10 +202,9 @@ class LiveView:
         return ", ".join(filter(None, [self._describe(), self._speed_text, together, self.note]))
 
     def _describe_speedup(self) -> str:
-        times = sooner.describe_speedup(
+        return sooner.describe_speedup(
             sooner.first_speedup_estimate(self._statuses), len(self._statuses)
         )
-        return times or machines.describe_present_work(self._machines)
 
     def _describe(self) -> str:
         """Summarise the workers' statuses for the progress line."""

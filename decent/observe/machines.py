@@ -131,26 +131,6 @@ def _steps_to_samples(machines: Sequence[Machine], steps: Sequence[float]) -> li
     return [*steps]
 
 
-def describe_total_work(machines: Sequence[Machine]) -> str:
-    """Return how much more work all machines have done than this one; empty if none has helped."""
-    ratio = _format_work_ratio(machines, _total_work(machines))
-    count = sum(bool(each.own_steps) for each in machines)
-    return f"{count} machines have done {ratio} times the work of this one" if ratio else ""
-
-
-def describe_present_work(machines: Sequence[Machine]) -> str:
-    """Describe the current throughput of all machines relative to this one; empty if none helps."""
-    training = [each for each in machines if each.state == "training" and each.steps_per_s]
-    work = _steps_to_samples(training, [each.steps_per_s or 0.0 for each in training])
-    ratio = _format_work_ratio(training, work)
-    return f"{len(training)} machines do {ratio} times the work of this one" if ratio else ""
-
-
-def _format_work_ratio(machines: Sequence[Machine], work: Sequence[float]) -> str:
-    own = sum(amount for each, amount in zip(machines, work, strict=True) if each.here)
-    return f"{sum(work) / own:.1f}" if 0 < own < sum(work) else ""
-
-
 class MembershipChanges:
     """Finds out which machines have joined or gone since the last call."""
 

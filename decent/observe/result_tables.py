@@ -140,11 +140,10 @@ def _details(summary: Summary, width: int) -> list[RenderableType]:
 
 
 def describe_gain(summary: Summary) -> str:
-    """Describe the speed-up if it was measured, or else the work of all machines."""
+    """Describe the speed-up; empty if it was not measured."""
     all_machines = machines.machines_of(summary)
     here = sum(len(each.workers) for each in all_machines if each.here)
-    speedup = sooner.describe_speedup(summary.get("sooner"), here or len(known_workers(summary)))
-    return speedup or machines.describe_total_work(all_machines)
+    return sooner.describe_speedup(summary.get("sooner"), here or len(known_workers(summary)))
 
 
 def _with_printable_texts(value: Any) -> Any:

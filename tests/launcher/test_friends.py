@@ -166,7 +166,6 @@ def test_three_in_one_home(three: Homes, tmp_path: Path) -> None:
 
     for person in (first, second, third):
         assert person.reads(r"begins at step (\d+)") == "0"
-    first.reads("3 machines do .* times the work of this one")
     for person in (first, second, third):
         person.ends()
         assert "\x1b" not in person.screen

@@ -32,21 +32,17 @@ def shown(renderable: object, width: int = 100) -> str:
 
 
 @pytest.mark.parametrize(
-    ("batch_sizes", "ratio", "shares"),
-    [((8, 32), "3.0", ["33", "67"]), ((0, 0), "1.5", ["67", "33"]), ((8, 0), "1.5", ["67", "33"])],
+    ("batch_sizes", "shares"),
+    [((8, 32), ["33", "67"]), ((0, 0), ["67", "33"]), ((8, 0), ["67", "33"])],
 )
 def test_work_is_counted_in_samples_if_all_know_them(
-    batch_sizes: tuple[int, int], ratio: str, shares: list[str]
+    batch_sizes: tuple[int, int], shares: list[str]
 ) -> None:
     pair = [
         member(name, me, own_steps=steps, steps_per_s=steps / 10, batch_size=batch_sizes[me])
         for me, (name, steps) in enumerate([("a", 200), ("b", 100)])
     ]
-    assert f"have done {ratio} times" in machines.describe_total_work(pair)
-    assert f"do {ratio} times" in machines.describe_present_work(pair)
     assert re.findall(r"(\d+) %", shown(machines.machines_table(pair))) == shares
-    pair[1].state = "lost"
-    assert machines.describe_present_work(pair) == ""
 
 
 @given(st.text(), st.lists(st.text(), max_size=3), st.integers(60, 200))

@@ -13,13 +13,11 @@ ENDS = {"left": "o", "stopped": "s", "lost": "X", "failed": "v", "removed": "P"}
 """the markers of the ways in which a machine goes before the end"""
 
 
-def machines_section(run: ReportedRun, says_work: bool = True) -> str:
+def machines_section(run: ReportedRun) -> str:
     """Return the HTML table of a run's machines; empty for a single-machine run."""
     if not run.machines:
         return ""
-    work = machines.describe_total_work(run.machines)
-    sentence = markup.html_paragraph(f"{work}.", "bold") if work and says_work else ""
-    return sentence + markup.html_table(machines.machines_table(run.machines))
+    return markup.html_table(machines.machines_table(run.machines))
 
 
 def _colour(position: int) -> str:

@@ -134,7 +134,7 @@ def _single_run_sections(run: ReportedRun, first_plots: Sequence[Plot]) -> Itera
     speed = sooner.describe_speedup(summary.get("sooner"), here)
     if speed:
         yield markup.html_paragraph(f"{speed[:1].upper()}{speed[1:]}.", "bold")
-    yield machines.machines_section(run, says_work=not speed)
+    yield machines.machines_section(run)
     if first_plots:
         yield markup.html_plots(first_plots)
     yield _audit_paragraph(run)
