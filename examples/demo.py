@@ -13,19 +13,25 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
+
 SCRIPT = str(Path(__file__).resolve().with_name("distorted_digits.py"))
 CORES = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else []
+BUSY = 0.1
+"""the share of a core's time from which other programs spoil the comparison"""
 
 
 class Result(NamedTuple):
     training_s: float
     command_s: float
     loss: float
+    busy: float
+    """the share of its cores' time that other programs took; 0 if that is not known"""
 
 
 def two_cores() -> list[int]:
@@ -37,11 +43,30 @@ def two_cores() -> list[int]:
     return [*physical.values()][:2] if len(physical) > 1 else [CORES[0], CORES[-1]]
 
 
+def busy_s(machines: int) -> float:
+    """Return for how long the cores of so many machines have been busy; 0 without pinning."""
+    if not CORES:
+        return 0.0
+    times = psutil.cpu_times(percpu=True)
+    used = [times[core] for core in {*two_cores()[:machines]} if core < len(times)]
+    return sum(each.user + each.nice + each.system + each.steal for each in used)
+
+
+def note_own_times(own_s: dict[int, float]) -> None:
+    """Update the processor time of each process that the demo has started, by its id."""
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.Error):
+            times = process.cpu_times()
+            own_s[process.pid] = times.user + times.system
+
+
 def run(*commands: list[str]) -> Result:
     """Run Python with each command at once, on a core of its own. Return the worst results."""
     environment = os.environ | {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
     environment["DECENT_TOKEN"] = secrets.token_urlsafe(24)
     start_s = time.perf_counter()
+    busy_before_s = busy_s(len(commands))
+    own_s: dict[int, float] = {}
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         logs = {}
         for machine, command in enumerate(commands):
@@ -60,13 +85,16 @@ def run(*commands: list[str]) -> Result:
             stack.callback(process.terminate)
             logs[process] = log
         while None in (codes := [each.poll() for each in logs]) and not any(codes):
-            time.sleep(0.1)
+            note_own_times(own_s)
+            time.sleep(0.2)
         output = "\n".join(log.read_text("utf-8", "replace") for log in logs.values())
     if any(codes):
         sys.exit(f"{output}\nThe demo has failed; its output is above.")
     times_s = map(float, re.findall(r"trained for (\S+) s", output))
     losses = map(float, re.findall(r"unseen digits: loss (\S+),", output))
-    return Result(max(times_s), time.perf_counter() - start_s, max(losses))
+    command_s = time.perf_counter() - start_s
+    others_s = max(0.0, busy_s(len(commands)) - busy_before_s - sum(own_s.values()))
+    return Result(max(times_s), command_s, max(losses), others_s / command_s / len(commands))
 
 
 def on_two_workers(script: list[str]) -> list[list[str]]:
@@ -105,9 +133,17 @@ def main() -> None:
     if arguments.shorter:
         run_and_print("  with 90 % of the steps", script(round(0.9 * steps)))
     together = run_and_print("two machines, with decent", *on_two_workers(script(steps)))
-    if alone.training_s:
-        share = together.training_s / alone.training_s
-        print(f"\nTwo machines took {share:.2f} of the training time.")
+    busy = max(alone.busy, together.busy)
+    if busy > BUSY:
+        print(
+            f"\nOther programs took {busy:.0%} of the cores, so these times cannot be compared. "
+            "Run the demo again when two cores are free."
+        )
+    elif alone.training_s:
+        print(
+            f"\nTwo machines took {together.training_s / alone.training_s:.2f} of the training "
+            f"time, and {together.command_s / alone.command_s:.2f} of the whole command's."
+        )
 
 
 if __name__ == "__main__":

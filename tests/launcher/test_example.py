@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -30,3 +31,16 @@ def test_the_demo_prints_its_results_or_the_error(steps: str, code: int, rows: i
     assert done.returncode == code, done.stderr
     assert len(re.findall(r"decent +[\d.]+ s +[\d.]+ s +[\d.]+\n", done.stdout)) == rows
     assert ("num_samples" in done.stderr) == bool(code)
+
+
+@pytest.mark.real
+def test_the_demo_gives_no_ratio_on_busy_cores() -> None:
+    on_one_core = ["taskset", "-c", str(min(os.sched_getaffinity(0))), sys.executable]
+    with subprocess.Popen([*on_one_core, "-c", "while True: pass"]) as other:
+        try:
+            command = [*on_one_core, str(SCRIPT.with_name("demo.py")), "--steps", "3"]
+            output = subprocess.check_output(command, text=True)
+        finally:
+            other.kill()
+    assert "Other programs took" in output
+    assert "Two machines took" not in output
