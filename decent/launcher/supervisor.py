@@ -523,6 +523,8 @@ class Supervisor:
         result = process.status.get("result", unreported)
         if change := process.status.get("changed_after_merge"):
             result["changed_after_merge"] = change
+        if "sooner" in result:  # the script may have gone on after the merge
+            result["sooner"] = process.status.get("sooner", result["sooner"])
         return result
 
 

@@ -136,3 +136,30 @@ class StreamCopies:
             new_stream = self._backend.Stream
             self._lanes[device] = CopyStreams(new_stream(device), new_stream(device), one)
         return self._lanes[device]
+
+
+class LateReader:
+    """Reads a small tensor in each step, without waiting for the work that a GPU has queued."""
+
+    def __init__(self) -> None:
+        self._copies: StreamCopies | None = None
+        self._memory = torch.empty(0, device="cpu")
+
+    def read(self, values: Tensor) -> Tensor:
+        """Return `values` on the CPU. For a device with streams, return those of the call before.
+
+        Only the first call waits for its own values. All calls must have the same shape.
+        """
+        values = values.detach()
+        if not has_streams(values.device):
+            return values.cpu()
+        values = values.to(torch.float32, copy=True)
+        if self._copies is None:
+            self._copies = StreamCopies(values.device)
+            with torch.inference_mode(False):  # otherwise it could never be changed
+                self._memory = self._copies.host_memory(values.numel(), values.dtype)
+            self._memory.copy_(values.reshape(-1))
+        self._copies.wait()
+        earlier = self._memory.clone().view(values.shape)
+        self._copies.to_host(values.reshape(-1), self._memory)
+        return earlier

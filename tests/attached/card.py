@@ -1,6 +1,7 @@
 """A script whose steps behave as on a GPU. Its arguments are `name=first,second`, by worker.
 
-The host only queues work, and waits for it when it reads a value.
+The host only queues work, and waits for it when it reads a value. With `loading_s` for each
+sample, the script loads a batch while the card computes, and does not wait for its loss.
 """
 
 import gc
@@ -16,6 +17,7 @@ ME = int(os.environ.get("RANK", 0))
 DEFAULTS = {"sample_s": 0.001, "fixed_s": 0, "new_s": 0, "room": 64, "batch": 64, "epochs": 10}
 DEFAULTS |= {"overflows": 0, "multiple": 1, "shrinks_at": 0, "tells_memory": 0, "pause_s": 0}
 DEFAULTS |= {"spills": 0, "retries": 0, "plain_error": 0, "batch_norm": 0, "summed": 0}
+DEFAULTS |= {"loading_s": 0}
 given = (each.split("=") for each in sys.argv[1:])
 card = DEFAULTS | {name: json.loads(f"[{values}]")[: ME + 1][-1] for name, values in given}
 done_s = 0.0
@@ -78,6 +80,9 @@ def train_epoch(loader):
     global step
     passes.append(iter(loader))  # as a progress bar may do, it keeps a pass that has failed
     for numbers, inputs, targets in passes[-1]:
+        if card["loading_s"]:
+            time.sleep(card["loading_s"] * len(numbers))
+            wait_and_read(numbers[0])  # as a copy from ordinary memory to the card does
         queue_step(len(numbers), step)
         errors = (model(inputs) - targets).square()
         loss = errors.sum() / 64 if card["summed"] else errors.mean()
@@ -85,7 +90,8 @@ def train_epoch(loader):
         scaler.scale(loss * (torch.inf if step < card["overflows"] else 1)).backward()
         scaler.step(optimizer)
         scaler.update()
-        note = {"step": step, "loss": loss.item(), "read": numbers.tolist(), "at_s": time.time()}
+        value = read(loss) if card["loading_s"] else loss.item()
+        note = {"step": step, "loss": value, "read": numbers.tolist(), "at_s": time.time()}
         print("NOTE", json.dumps(note))
         step += 1
 

@@ -21,6 +21,7 @@ CASES = {
     "2 s for a new shape": "sample_s=0.003,0.006 new_s=2 epochs=15",
     "fixed costs": "sample_s=0.0005,0.001 fixed_s=0.1,0.2 epochs=15",
     "early overflows": "sample_s=0.002 overflows=2,4",
+    "loading meanwhile": "sample_s=0.002 loading_s=0.002 epochs=15",
 }
 
 

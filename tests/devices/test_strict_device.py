@@ -209,3 +209,49 @@ def test_the_commands_of_experts(python: Python, tmp_path: Path) -> None:
         "experts evaluate ensemble -n 16 --device strict",
     )
     assert len([*tmp_path.glob("*.png")]) == 3
+
+
+COUNTING_READS = """
+import sys, time, torch
+
+reads = []
+
+def count(name):
+    original = getattr(torch.Tensor, name)
+    def read(tensor, *given, **options):
+        if not tensor.is_cpu:
+            reads.append((step, sys._getframe(1).f_code.co_name))
+            time.sleep(0.01)  # for the work that a card would have queued
+        return original(tensor, *given, **options)
+    setattr(torch.Tensor, name, read)
+
+x = torch.randn(16 * 60, 4)
+labels = x.argmax(1)
+labels[16 * 50 : 16 * 50 + 8] = -100  # a part without labels, long after the loss was measured
+model = torch.nn.Linear(4, 4).to("strict")
+optimizer = torch.optim.AdamW(model.parameters(), 0.05)
+for name in ("item", "tolist", "cpu", "__float__", "__bool__"):
+    count(name)
+losses = []
+for step, (inputs, targets) in enumerate(torch.utils.data.DataLoader([*zip(x, labels)], 16)):
+    time.sleep(0.004 * len(inputs))
+    optimizer.zero_grad()
+    loss = torch.nn.functional.cross_entropy(model(inputs.to("strict")), targets.to("strict"))
+    loss.backward()
+    torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    optimizer.step()
+    losses.append(loss.detach())
+print("READS", *[name for at, name in reads if 20 <= at < 50])
+assert torch.stack(losses).isfinite().all()
+assert sum(losses[-5:]) < sum(losses[:5]) / 2
+"""
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_steps_read_nothing_from_the_device(python: Python, tmp_path: Path, workers: int) -> None:
+    (tmp_path / "train.py").write_text(COUNTING_READS)
+    python(COMMANDS, f"launch -n {workers} -o run train.py")
+    logs = [(tmp_path / f"run/workers/{me}/log.txt").read_text() for me in range(workers)]
+    readers = [name for log in logs for name in re.findall("READS(.*)", log)[0].split()]
+    assert {*readers} <= {"_wait_for"}
+    assert len(readers) <= 40 * (workers - 1)  # the worker that is ahead may wait, and a new size

@@ -428,13 +428,17 @@ class StepDivision:
         part = self._chooser.times.of_part
         return part.value if part else POLL_S
 
-    def follow_peers(self) -> None:
-        """Exchange reports with the peers, and wait or skip ahead to stay at their step."""
+    def follow_peers(self) -> bool:
+        """Exchange reports with the peers, and wait or skip ahead to stay at their step.
+
+        Return whether it has waited.
+        """
         chooser = self._chooser
         self.exchange()
         has_deadline = self._world.config.work.until is not None
         if self._framework.can_skip and (self.way is SplitMode.NOTHING or has_deadline):
             chooser.skips_to = max(chooser.skips_to, self._gossip.catch_up_step)
+        has_waited = False
         with Reminder(self._world.me, self._world.report) as reminder:
             while not self._gossip.is_stopped and chooser.must_wait(time.perf_counter()):
                 names = name_workers(self._positions.laggards(0))
@@ -442,6 +446,8 @@ class StepDivision:
                 time.sleep(min(POLL_S, max(0.001, self._step_s / 4)))
                 self._gossip.poll_while_waiting()
                 self.exchange()
+                has_waited = True
+        return has_waited
 
     def poll_awaited_peers(self) -> list[int]:
         """Exchange reports, and return the peers that a meeting at this step has to wait for.

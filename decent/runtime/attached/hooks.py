@@ -12,10 +12,12 @@ from typing import Any
 
 import torch
 from torch import Tensor, distributed, nn
+from torch._dynamo import OptimizedModule, maybe_mark_dynamic
 from torch.amp import GradScaler
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
+from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, DistributedSampler
 
 from decent.runtime.attached.main_process import is_main
@@ -52,6 +54,7 @@ def install_hooks(script: ScriptObserver) -> None:
     _observe_losses(script)
     _observe_models(script)
     _observe_caught_errors(script)
+    _compile_for_any_batch_size(script)
     wrap_attribute(DataLoader, "__iter__", script.on_loader_pass)
     # private, but subclasses that keep one iterator call it, as that of ultralytics does
     wrap_attribute(DataLoader, "_get_iterator", script.on_loader_pass)
@@ -212,6 +215,23 @@ def _observe_models(script: ScriptObserver) -> None:
     wrap_attribute(nn.Module, "state_dict", save)
     wrap_attribute(nn.Module, "load_state_dict", load)
     wrap_attribute(torch, "save", save)
+
+
+def _compile_for_any_batch_size(script: ScriptObserver) -> None:
+    """Let a model that is compiled on the first, whole batch also run on parts.
+
+    torch has only private names for this. tests/attached/test_overlap.py checks them.
+    """
+
+    def call(original: Any, module: Any, /, *arguments: Any, **options: Any) -> Any:
+        size = None if torch.compiler.is_compiling() else script.size_that_may_shrink
+        if size and getattr(module.dynamo_ctx, "_dynamic", False) is None:  # not set by the script
+            for each in tree_leaves((arguments, options)):
+                if type(each) is Tensor and not each.is_nested and each.shape[:1] == (size,):
+                    maybe_mark_dynamic(each, 0)
+        return original(module, *arguments, **options)
+
+    wrap_attribute(OptimizedModule, "__call__", call)
 
 
 # A script that was written for torchrun does the job of one process.

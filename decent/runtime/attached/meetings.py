@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from decent.model.device_copies import LateReader
 from decent.model.memory import SampledValues, checksums
 from decent.runtime.attached.model import ParameterSample, ScriptModel
 from decent.runtime.shared.waiting import Reminder, name_workers
@@ -70,6 +71,8 @@ class ModelSyncPoints:
         self._anchors: list[tuple[dict[str, Any], Tensor]] = []
         self._values = ParameterSample(self._learnable)
         self._checksums: list[Tensor] = []  # after the latest step, if it is checked
+        self._has_changed: Tensor | None = None  # the result of the latest check, on the device
+        self._reader = LateReader()
         self.is_constrained = False
         """whether the script has changed its weights after the latest step that was checked"""
         self.common_values: SampledValues | None = None
@@ -99,7 +102,10 @@ class ModelSyncPoints:
         """Restore the local changes that were set aside when the common model was loaded."""
         if self._checksums:
             now = checksums(self._learnable)
-            self.is_constrained = not all(map(torch.equal, now, self._checksums))
+            both = torch.stack([each.to(now[0].device) for each in (*now, *self._checksums)])
+            self._has_changed = torch.ne(*both.chunk(2)).any()
+        if self._has_changed is not None:
+            self.is_constrained = bool(self._reader.read(self._has_changed))
         # A further optimizer's step is not counted, so the script may need the same mean after it.
         self._session.restore_own_changes(keeps_mean=len(self._optimizers) > 1)
         for state, anchor in self._anchors:

@@ -10,6 +10,7 @@ import gc
 import os
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
@@ -41,6 +42,7 @@ from decent.runtime.attached.random_numbers import RandomNumbers
 from decent.runtime.attached.training import ScriptTraining
 from decent.runtime.training_process.preparing import has_worker_ended
 from decent.runtime.world import World, here
+from decent.worker.parts.speedup import Gain
 
 PERSISTENT = 20
 """steps after which a further optimizer counts as part of the training"""
@@ -72,6 +74,7 @@ class ScriptObserver:
         if world.folder is not None and is_main():
             self._logs = ResumedLogs(RunFolder(world.folder).worker(world.me))
         self._merged_values: SampledValues | None = None  # of the latest training
+        self._gain: Gain | None = None  # likewise
         self._pid = os.getpid()
         self._learnable = WeakKeyDictionary[Optimizer, set[int]]()  # when they were created
         self._further = WeakKeyDictionary[Optimizer, int]()  # steps of those outside the training
@@ -210,6 +213,7 @@ class ScriptObserver:
         """Drop all references to the model and the optimizers of a training that has merged."""
         if self.training is not None:
             self._merged_values = self.training.merged_values
+            self._gain = self.training.gain
         self.training = None
         self.loaders.steps = None
         self.loaders.forget_training_loaders()
@@ -354,6 +358,17 @@ class ScriptObserver:
             # A script that drops its iterator cannot be given an error. Its next step raises it.
             with self._in_decent_code(), nullcontext() if may_wait else suppress(DecentError):
                 self.training.on_pass_end(may_wait)
+
+    @property
+    def size_that_may_shrink(self) -> int | None:
+        """The samples of the present batch, if later steps are likely to get only a part."""
+        world = here()
+        current = self.loaders.current
+        may_divide = world.n > 1 and world.config.work.batches == "auto"
+        is_first_step = self.is_observed and self.training is None and torch.is_grad_enabled()
+        if current is None or not (may_divide and is_first_step) or self.framework.accumulated > 1:
+            return None
+        return current.cut.size if current.cut.size > 1 else None
 
     def before_eval_or_save(self, module: nn.Module | None, saves: bool) -> None:
         """Synchronise the model before the script evaluates or `saves` a `module` (None: all)."""
@@ -523,7 +538,16 @@ class ScriptObserver:
             with self._in_decent_code():
                 self.training.merge_without_loading(self._kinds)
         self.compare_with_merged()
+        self._report_gain()
         self.files.end(here().me if here().asked_for_rank else None)
+
+    def _report_gain(self) -> None:
+        """Tell the launcher the gain, with all that the script has done after its last step."""
+        gain = self._gain if self.training is None else self.training.gain
+        if gain is not None:
+            took_s = round(time.perf_counter() - gain.began_s, 2)
+            alone_s = round(took_s + gain.saved_s, 2)
+            here().report({"sooner": {"took_s": took_s, "alone_s": alone_s}})
 
 
 def _has_parameters(loss: Tensor) -> bool:

@@ -24,13 +24,14 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from decent.model.device_copies import LateReader
 from decent.runtime.attached.model import optimized_parameters
 
 TENSORS = 16
 VALUES = 64
 """So many gradients are watched, and so many values of each."""
 EVERY = 8
-"""steps between two looks at the result, after as many. A look makes training wait for a GPU"""
+"""steps between two looks at the result, after as many"""
 NORM_MEMORY = 0.95
 """the weight of earlier steps in the estimate for clipping"""
 
@@ -46,6 +47,7 @@ class StepSize:
         self._earlier: list[Tensor] = []  # the two latest gradients
         self._sums: Tensor | float = 0.0  # of the squares, and the products with those two
         self._steps = 0
+        self._reader = LateReader()
         self._weights = 0.0
         self._inverse_shares = 0.0
         self._noise = 0.0
@@ -60,15 +62,18 @@ class StepSize:
             last, before = self._earlier[-1], self._earlier[0]
             terms = torch.stack([(now**2 + last**2) / 2, now * last, now * before])
             self._sums = self._memory * self._sums + terms
+            self._estimate_noise(self._reader.read(self._sums))
         self._earlier = [*self._earlier[-1:], now]
-        if isinstance(self._sums, Tensor) and (self._steps < EVERY or not self._steps % EVERY):
-            sums = self._sums.cpu()
-            seen = sums[:, sums[0] > 0]
-            if seen.numel():
-                correlation = float((seen[1:] / seen[0]).clamp(-1, 1).mean(1).max())
-                self._noise = 1 - max(0.0, correlation)
         usual_share = self._weights / self._inverse_shares
         self.factor = 1 / math.sqrt(1 - self._noise * (1 - usual_share))
+
+    def _estimate_noise(self, sums: Tensor) -> None:
+        if not _is_due(self._steps):
+            return
+        seen = sums[:, sums[0] > 0]
+        if seen.numel():
+            correlation = float((seen[1:] / seen[0]).clamp(-1, 1).mean(1).max())
+            self._noise = 1 - max(0.0, correlation)
 
 
 class GradientNorm:
@@ -79,6 +84,7 @@ class GradientNorm:
         self._earlier: list[Tensor] = []  # the directions of the two latest gradients
         self._sums: Tensor | float = 0.0  # of the products with itself, and with those two
         self._steps = 0
+        self._reader = LateReader()
         self._noise = 0.0
 
     def factor(self, share: float) -> float:
@@ -92,10 +98,14 @@ class GradientNorm:
         if self._earlier:
             last, before = self._earlier[-1], self._earlier[0]
             self._sums = NORM_MEMORY * self._sums + (torch.stack([now, last, before]) * now).sum(1)
+            count, *cosines = self._reader.read(self._sums).tolist()
+            if _is_due(self._steps):
+                self._noise = 1 - max(0.0, *cosines) / count if count else 0.0
         self._earlier = [*self._earlier[-1:], now]
-        if isinstance(self._sums, Tensor) and (self._steps < EVERY or not self._steps % EVERY):
-            count, *cosines = self._sums.tolist()
-            self._noise = 1 - max(0.0, *cosines) / count if count else 0.0
+
+
+def _is_due(steps: int) -> bool:
+    return steps < EVERY or not steps % EVERY
 
 
 def _watched_parameters(optimizers: Sequence[Optimizer]) -> list[Tensor]:

@@ -32,6 +32,7 @@ from decent.runtime.attached.meetings import (
     pin_schedule_free_weights,
 )
 from decent.runtime.attached.model import ScriptModel
+from decent.runtime.attached.overlap import StepOverlap
 from decent.runtime.attached.own_steps import ScriptOptimizer
 from decent.runtime.attached.step_size import GradientNorm, StepSize
 from decent.runtime.training_process.first_batch import batch_digest
@@ -39,7 +40,7 @@ from decent.runtime.world import World
 from decent.system.resources import time_without_core_s
 from decent.worker.parts.chooser import PartChooser, TimedStep
 from decent.worker.parts.slices import WHOLE, BatchSlice
-from decent.worker.parts.speedup import FIRST_TRIAL_S
+from decent.worker.parts.speedup import FIRST_TRIAL_S, Gain
 from decent.worker.wire.messages import Job, Offer, StepFacts
 
 SHOW_S = 0.5
@@ -85,7 +86,10 @@ class ScriptTraining:
         """None before the merge, and if the script has ended with just its worker's last step"""
         self.gradient_factor = 1.0
         """makes up for accumulated batches that were left out"""
+        self.gain: Gain | None = None
+        """over this worker alone; None while it is not known"""
         self._world = world
+        self._overlap = StepOverlap(model.learnable[0], is_alone=world.n == 1)
         self._loaders = loaders
         self._numbers = loaders.numbers
         self._norm: GradientNorm | None = None  # once the script clips
@@ -111,7 +115,8 @@ class ScriptTraining:
     def _join(self, first_step: int | None) -> None:
         """Wait for the other workers, and find the step at which all begin to train."""
         world = self._world
-        self._wait_for_device(None)
+        if world.n > 1:
+            self.model.learnable[0].new_zeros(()).item()  # waits for a GPU, to time the first step
         now_s = time.perf_counter()
         first_s = now_s - (self._loaders.first_batch_s or now_s)
         is_late = world.rejoins and not world.phases
@@ -236,10 +241,9 @@ class ScriptTraining:
         if self.is_merged:
             self._loaders.on_step()
             return
-        loss = self._wait_for_device(loss)
         has_trained = not self.skips_current_step
         has_pass_ended = self._loaders.on_step()
-        share = self._time_step()
+        share, loss = self._time_step(loss)
         self.gradient_factor = 1.0
         self._is_saved = False
         self.division.after_step()
@@ -256,7 +260,8 @@ class ScriptTraining:
                 max(self.step, self._resumes_at, self._positions.lead)
             )
         with self._timing_peer_wait():
-            self.division.follow_peers()  # a checkpoint meanwhile adds the peers' changes
+            if self.division.follow_peers():  # a checkpoint meanwhile adds the peers' changes
+                self._overlap.on_peer_wait()
         if self._meetings is not None:
             self._meetings.after_step(self.step)
         self._start_timing()
@@ -293,37 +298,34 @@ class ScriptTraining:
         if self._meetings is not None and not self.is_merged:
             self._meetings.after_step(self.step)
 
-    def _wait_for_device(self, loss: Tensor | None) -> float | None:
-        """Return the loss as a number. Reading any value waits for a GPU's queued work."""
-        if loss is not None:
-            return loss.item()
-        self.model.learnable[0].new_zeros(()).item()
-        return None
-
     def _start_timing(self) -> None:
         self._stepped_s = time.perf_counter()
         is_whole = self._world.n > 1 and self._chooser.slice_at(self.step).share == 1
         self._without_core_s = time_without_core_s() if is_whole else None
 
-    def _time_step(self) -> float:
-        """Tell the chooser of a step. Return the share of its samples that this worker had."""
-        now_s = time.perf_counter()
-        took_s = now_s - self._stepped_s
+    def _time_step(self, loss: Tensor | None) -> tuple[float, float | None]:
+        """Tell the chooser of a step. Return this worker's share of its samples, and the loss."""
         share = self._own_batches
         self._own_batches = 1.0
         cuts = [each.latest for each in self._loaders.training]
-        is_usual = all(each.is_usual for each in cuts)
-        if self._without_core_s is not None:
-            is_usual &= time_without_core_s() - self._without_core_s < DISTURBED * took_s
         timed = share
         if self.split_mode is SplitMode.BATCH:
             timed = cuts[0].share if share == 1 else 0.0  # other steps have left out batches
             share = cuts[0].share
-        self._chooser.on_step(TimedStep(timed, took_s, is_usual), now_s)
+        takes_turns = self.split_mode is SplitMode.ACCUMULATION  # so sizes change in every step
+        number, is_own = self._overlap.end_step(loss, timed, self._stepped_s, takes_turns)
+        now_s = time.perf_counter()
+        took_s = now_s - self._stepped_s
+        is_usual = all(each.is_usual for each in cuts)
+        if self._without_core_s is not None:
+            is_usual &= time_without_core_s() - self._without_core_s < DISTURBED * took_s
+        self._chooser.on_step(TimedStep(timed, took_s, is_usual, is_own), now_s)
+        if self._overlap.is_on:
+            self._chooser.expect_overlap()
         self.gossip.show_epoch_end(self._loaders.last_step_of_pass)
         if now_s > self._shown_s + SHOW_S:
             self._show_speedup(now_s)
-        return share
+        return share, number
 
     def _show_speedup(self, now_s: float) -> None:
         """Report the speed-up, unless one worker alone would have more of the device."""
@@ -337,6 +339,7 @@ class ScriptTraining:
             if device != "cpu" or computed_s > DISTURBED * took_s:
                 times_s = None
                 lost = {"shared device": 1.0}
+        self.gain = None if times_s is None else Gain.at(now_s, *times_s)
         self.gossip.show_speedup(times_s, lost)
 
     def _lost_time(self, took_s: float) -> dict[str, float]:
@@ -471,7 +474,8 @@ class ScriptTraining:
             if meetings.is_constrained:  # the script has it already, and has constrained it
                 self.merge_without_loading([(p.dtype, p.device) for p in self.model.learnable])
                 return
-            meetings.end()  # so the script keeps what it has tested and saved
+            with self._timing_peer_wait():
+                meetings.end()  # so the script keeps what it has tested and saved
         self._merge()
         self.merged_values = SampledValues(self.model.learnable)
         pin_schedule_free_weights(self.optimizers)
@@ -494,8 +498,9 @@ class ScriptTraining:
         is_changed = self._meetings is not None and not self._meetings.is_model_unchanged()
         views: dict[int, Tensor] = {}
         if self._meetings is not None and self.gossip.peer_session is not None:
-            self.division.exchange(at_once=True)
-            self._meetings.end()
+            with self._timing_peer_wait():
+                self.division.exchange(at_once=True)
+                self._meetings.end()
             views = self.gossip.peer_session.shared_parameters()
         for parameter, (dtype, device) in zip(learnable, kinds, strict=True):
             view = views.get(id(parameter))
@@ -514,6 +519,7 @@ class ScriptTraining:
         self.is_merged = True
         self._numbers.leave_pass(self.step)
         self._show_speedup(self._stepped_s)
+        start_s = time.perf_counter()
         if not self.is_over:
             self.gossip.note(stopped_by_script=True)
             self._chooser.end()
@@ -522,6 +528,8 @@ class ScriptTraining:
         self.division.warn_after_merge()
         self._chooser.skips_to = sys.maxsize  # later steps do nothing
         self.gossip.close()
+        if self.gain is not None:
+            self.gain = self.gain.after_delay(time.perf_counter() - start_s)
 
 
 def _param_groups(optimizers: Sequence[Optimizer]) -> list[dict[str, Any]]:

@@ -31,12 +31,14 @@ NOBODY = 2**32
 class TimedStep(NamedTuple):
     """A step that has computed on this `share` of the batch; 0 if it was left out.
 
-    It `is_usual` if its batch was not short, and nothing is known to have delayed it.
+    It `is_usual` if its batch was not short, and nothing is known to have delayed it. Its time
+    `is_own` unless a part of it belongs to the step before, as it may on a GPU.
     """
 
     share: float
     took_s: float
     is_usual: bool = True
+    is_own: bool = True
 
 
 class PartChooser:
@@ -71,7 +73,8 @@ class PartChooser:
         self._fixed_among = 0
         self._planner = Planner()
         self._compared: tuple[int, dict[int, Offer]] = step, {}  # when the planner was last asked
-        self._trial = -1  # the step of the latest
+        self._trial = range(0)  # the steps of the latest
+        self._trial_steps = 1
         self._timed_step = step
 
     # the states
@@ -103,6 +106,13 @@ class PartChooser:
         self.offer = self.offer._replace(most=most)
         if is_lower:
             self._begin(self._stage, self.grid, now_s)
+
+    def expect_overlap(self) -> None:
+        """Note that steps overlap from now on. So they are shorter, and a trial needs two."""
+        if self._trial_steps == 1:
+            self._trial_steps = 2
+            self.times.forget_times()
+            self.speedup.forget_times()
 
     def end(self) -> None:
         """Note that the script has made its last step."""
@@ -156,7 +166,7 @@ class PartChooser:
             sizes = self.sizes_at(step)
             size = sizes[self._me]
             start = sum(sizes[: self._me])
-        if step == self._trial:
+        if step in self._trial:
             size = max(size, self.times.sizes[0])
             start = min(start, grid.items - size)
         return grid.cut(start, min(size, self.offer.most or size), step)
@@ -170,16 +180,19 @@ class PartChooser:
         size = round(timed.share * self.grid.items)
         share = self.share_at(step)
         is_trial = size == self.times.sizes[0] and 0 < share < timed.share - 1e-9
-        if size and (timed.is_usual or not is_trial):
+        if size and timed.is_own and (timed.is_usual or not is_trial):
             self._timed_step = step
             if self.times.add(size, max(1e-6, timed.took_s), is_part=share > 0 and not is_trial):
                 self._update_offer()
+        elif size:
+            self.times.add_untimed(timed.took_s)
         elif step > self._timed_step + EXPIRED:
             self.offer = self.offer._replace(pace=None)
         if not share and self.offer.pace is None:  # its training has not begun
             self.speedup = Speedup(self.times, now_s)
         elif self._stage is PartStage.DIVIDING:
-            self.speedup.on_step(size == self.grid.items, timed.took_s if timed.is_usual else None)
+            took_s = timed.took_s if timed.is_usual and timed.is_own else None
+            self.speedup.on_step(size == self.grid.items, took_s)
             self._plan_trial(share, now_s)
 
     def _update_offer(self) -> None:
@@ -195,11 +208,11 @@ class PartChooser:
         pace = self.offer.pace
         step = self.positions.step
         whole = self.times.sizes[0] / self.grid.items
-        if pace and 0 < share < whole and step >= max(self._trial + 1, self._divisions[-1].step):
+        if pace and 0 < share < whole and step >= max(self._trial.stop, self._divisions[-1].step):
             cost_s = max(pace.step_s(whole) - pace.step_s(share), pace.step_s(share) / 2)
-            if self.speedup.is_trial_due(cost_s, now_s):
+            if self.speedup.is_trial_due(self._trial_steps * cost_s, now_s):
                 self.speedup.trials += 1
-                self._trial = step + self.ahead
+                self._trial = range(step + self.ahead, step + self.ahead + self._trial_steps)
 
     # the other workers
 

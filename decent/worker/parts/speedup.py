@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from statistics import fmean
+from typing import NamedTuple
 
 from decent.worker.parts.times import RECENT, StepTimes
 
@@ -16,6 +17,20 @@ NEW_SHARE = 0.1
 """So many come sooner, as far as they cost less than this share of a new size."""
 MOST_ERROR = 0.05
 """A speed-up with a higher relative standard error is not reported."""
+
+
+class Gain(NamedTuple):
+    """The time that a worker has saved since `began_s`. Work that it also does alone saves none."""
+
+    began_s: float
+    saved_s: float
+
+    @classmethod
+    def at(cls, now_s: float, took_s: float, alone_s: float) -> Gain:
+        return cls(now_s - took_s, alone_s - took_s)
+
+    def after_delay(self, delay_s: float) -> Gain:
+        return self._replace(saved_s=self.saved_s - delay_s)
 
 
 class Speedup:
@@ -38,6 +53,11 @@ class Speedup:
         self._has_divided |= not is_whole
         if is_whole and took_s is not None:
             self._whole_s.append(took_s / slowdown)
+
+    def forget_times(self) -> None:
+        """Drop the times of whole steps, and plan new trials."""
+        self._whole_s.clear()
+        self.trials = 0
 
     def is_trial_due(self, cost_s: float, now_s: float) -> bool:
         """Return whether to time a whole step, which takes `cost_s` longer than a part."""

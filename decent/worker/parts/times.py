@@ -66,6 +66,7 @@ class StepTimes:
         self._newest = 0, 0.0  # a size, and the time of its first step
         self._recent: deque[float] = deque(maxlen=RECENT)
         self._unusual = 0  # steps in a row
+        self._has_paused = False  # in the latest step
         self._part = 0  # the size of the latest part that has a base
         self._long_pauses_s = 0.0
         self._longest_s = 0.0
@@ -107,8 +108,24 @@ class StepTimes:
             self.slowdown = Mean.without_pauses(self._recent)
         return True
 
+    def add_untimed(self, took_s: float) -> None:
+        """Count the pause in a step that says nothing about the time of its size."""
+        if self._part:
+            self._count_pause(took_s, self.usual_s(self._part) * self._items / self._part)
+
+    def forget_times(self) -> None:
+        """Learn the times of all sizes again. The pauses and the cost of a new size stay."""
+        self._learning = {size: [] for size in self._learning}
+        self.bases.clear()
+        self._recent.clear()
+        self._newest = 0, 0.0
+        self._unusual = 0
+        self._part = 0
+
     def _count_pause(self, took_s: float, usual_s: float) -> None:
-        if took_s > PAUSE * usual_s > 0 and not self._unusual:
+        follows_pause = self._has_paused  # then the machine has more likely become slower
+        self._has_paused = took_s > PAUSE * usual_s > 0
+        if self._has_paused and not follows_pause:
             pause_s = took_s - usual_s
             self.paused_s += pause_s
             if pause_s > SLACK_S:  # others wait neither for shorter ones, nor beyond BEHIND_S

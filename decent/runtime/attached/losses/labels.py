@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Sequence
 from statistics import fmean
 
 import torch
 from torch import Tensor
 
+from decent.model.device_copies import LateReader
 from decent.runtime.attached.losses import graph
 from decent.runtime.attached.losses.graph import Edge
 from decent.runtime.attached.losses.scale import TORCH_MEAN, uniform_weights
@@ -26,6 +28,8 @@ class LabelCounts:
         self._parts = 0
         self._empty = 0
         self._latest_value = value
+        self._reader = LateReader()
+        self._is_doubtful = False  # whether a value has been 0 or NaN
         self._is_empty = False  # the latest part
         self._counts = deque[float](maxlen=REMEMBERED)  # labels per sample, times a constant
 
@@ -34,10 +38,19 @@ class LabelCounts:
         self._empty += count
         self._counts += [0.0] * count
 
-    def add(self, loss: Tensor) -> None:
-        """Count the `loss` of a part, and leave it out if a lack of labels has made it NaN."""
+    def add(self, loss: Tensor, groups: Sequence[Group], may_vary: bool) -> None:
+        """Count the `loss` of a part, and leave it out if a lack of labels has made it NaN.
+
+        That waits for a GPU only if the number of labels `may_vary`, or the `groups` of terms or
+        an earlier value show that they can be missing.
+        """
         self._parts += 1
-        value = loss.item()
+        value = float(self._reader.read(loss.detach().as_subclass(Tensor).reshape(())))
+        self._is_doubtful |= not value or math.isnan(value)
+        if may_vary or self._is_doubtful or any(each.has_no_values for each in groups):
+            value = loss.item()
+        else:
+            _replace_if_all_ignored(loss, groups, value)
         self._is_empty = not value  # the script may avoid the NaN itself
         if math.isnan(value) and _leave_out_empty_means(loss):
             self._is_empty = True
@@ -65,6 +78,18 @@ class LabelCounts:
         if self.was_nan:  # so no whole batch is empty, or the script would fail alone
             return 1 / max(share, 1 - self._empty / (self._parts + 1))
         return 1.0
+
+
+def _replace_if_all_ignored(loss: Tensor, groups: Sequence[Group], value: float) -> None:
+    """Let the device set `loss` to `value` if a cross-entropy has ignored all labels.
+
+    Such a loss is NaN, but its gradient is 0.
+    """
+    for node in (edge.node for group in groups for edge in group.edges):
+        if getattr(node, "_saved_reduction", 0) == TORCH_MEAN and not graph.is_opaque(node):
+            count = getattr(node, "_saved_total_weight", None)
+            if count is not None:
+                loss.data.masked_fill_((count == 0).to(loss.device), value)
 
 
 def _divisor(term: Group) -> float:

@@ -5,6 +5,7 @@ This runs in every step, so it only reads the graph, and computes no gradient.
 
 from __future__ import annotations
 
+import math
 import re
 from collections import deque
 from collections.abc import Hashable
@@ -33,6 +34,8 @@ class Group:
     """by which the loss multiplies each of them"""
     inner_factors: set[float] = field(default_factory=set)
     """by which they multiply their values before they add them up"""
+    has_no_values: bool = False
+    """whether one of them has an empty tensor, or divides by 0"""
 
 
 class Terms:
@@ -61,11 +64,12 @@ class Terms:
                 left += [(each, path, factor * (own or 1)) for each in inputs[::-1]]
 
     def _add(self, term: Edge, path: frozenset[str], factor: float) -> None:
-        operations, inner_factors = _describe(term)
+        operations, inner_factors, is_empty = _describe(term)
         group = self.groups.setdefault((path, operations), Group())
         group.edges.append(term)
         group.factors.append(factor)
         group.inner_factors |= inner_factors
+        group.has_no_values |= is_empty or not all(map(math.isfinite, (factor, *inner_factors)))
 
     @property
     def are_alike(self) -> bool:
@@ -107,8 +111,9 @@ def _holds_scalars(edge: Edge, known: set[Edge]) -> bool:
     return True
 
 
-def _describe(term: Edge) -> tuple[frozenset[Hashable], set[float]]:
-    """Return the last operations before a term, back to the model, and the factors among them."""
+def _describe(term: Edge) -> tuple[frozenset[Hashable], set[float], bool]:
+    """Return the last operations before a term, back to the model, the factors among them, and
+    whether one of their tensors is empty."""
     operations = set[Hashable]()
     factors = set[float]()
     seen = {term}
@@ -128,4 +133,4 @@ def _describe(term: Edge) -> tuple[frozenset[Hashable], set[float]]:
         if depth and factor != 0:
             left += [(each, depth) for each in inputs if each not in seen]
             seen.update(inputs)
-    return frozenset(operations), factors
+    return frozenset(operations), factors, not all(each.size for each in seen)

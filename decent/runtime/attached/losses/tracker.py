@@ -90,7 +90,8 @@ class LossTracker:
         if size == whole:
             return 1.0
         labels = self._labels[call]
-        labels.add(loss)
+        may_vary = any(each.scale is Scale.COUNTED or not each.is_established for each in histories)
+        labels.add(loss, [*terms.groups.values()], may_vary)
         if labels.was_nan:
             self._name(EMPTY)
         groups = [*zip(terms.groups.values(), histories, strict=True)]

@@ -1,0 +1,78 @@
+"""Let the script load its next batch while a GPU computes, and still time its steps.
+
+The host only queues a GPU's work. Waiting for it after each step gives exact times, but leaves the
+GPU idle while the next batch is loaded. So a worker stops waiting once it has seen that this costs
+time. Its steps then *overlap*: it waits only for the step before, and the time between two steps
+depends on both. It tells the time of a size only if both had that size.
+"""
+
+from __future__ import annotations
+
+import time
+
+from torch import Tensor
+
+from decent.model.device_copies import LateReader, has_streams
+
+COSTLY = 0.05
+"""the share of a step's time from which waiting for the device counts"""
+SHORTEST_S = 0.001
+"""A shorter wait never counts."""
+IN_A_ROW = 3
+"""costly waits after which steps overlap; a single one may be the operating system's"""
+
+
+class StepOverlap:
+    """Ends the steps on the device of `parameter`. A worker that `is_alone` needs no times."""
+
+    def __init__(self, parameter: Tensor, is_alone: bool) -> None:
+        self.is_on = is_alone
+        """whether steps overlap"""
+        self._zero = parameter.detach().new_zeros(())
+        self._is_possible = parameter.is_cpu or has_streams(parameter.device)
+        self._is_alone = is_alone
+        self._losses = LateReader()
+        self._costly_waits = 0
+        self._exact_steps = 0  # the next so many are waited for
+        self._has_waited: bool | None = True  # for the latest step; None if that is not known
+        self._share = 1.0  # of the latest step
+        self._shares = {1.0}
+
+    def on_peer_wait(self) -> None:
+        """Note that the host has waited for a peer, while the device may have gone on.
+
+        A worker that is ahead loses nothing by waiting for its device, so the next steps do.
+        """
+        if not self._has_waited:
+            self._has_waited = None
+        self._exact_steps = 2
+
+    def end_step(
+        self, loss: Tensor | None, share: float, began_s: float, must_wait: bool
+    ) -> tuple[float | None, bool]:
+        """End a step on this `share` of the batch, which the host has queued since `began_s`.
+
+        Return its loss, or an earlier one on a GPU; and whether the time so far is this step's own.
+        """
+        is_new = share not in self._shares  # what a new size costs has to be measured at once
+        needs_time = must_wait or is_new or self._exact_steps > 0
+        waits = not self.is_on or (needs_time and not self._is_alone)
+        value = self._zero if loss is None else loss
+        number = self._wait_for(value, began_s) if waits else float(self._losses.read(value))
+        is_own = is_new or (waits == self._has_waited and (waits or share == self._share))
+        self._has_waited = waits
+        self._exact_steps = max(0, self._exact_steps - 1)
+        self._share = share
+        self._shares.add(share)
+        self.is_on |= self._costly_waits >= IN_A_ROW and self._is_possible and not must_wait
+        return None if loss is None else number, is_own
+
+    def _wait_for(self, value: Tensor, began_s: float) -> float:
+        """Read `value`, which waits for all queued work, and note whether that was costly."""
+        start_s = time.perf_counter()
+        number = value.item()
+        now_s = time.perf_counter()
+        is_costly = now_s - start_s > max(SHORTEST_S, COSTLY * (now_s - began_s))
+        self._costly_waits = self._costly_waits + 1 if is_costly else 0
+        self._losses.read(value)  # so that a later read does not return an old loss
+        return number

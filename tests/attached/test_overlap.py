@@ -1,0 +1,148 @@
+"""Steps whose loading overlaps with a card's work are timed correctly, and compiled once."""
+
+from __future__ import annotations
+
+from itertools import product
+from typing import Any
+
+import pytest
+import torch
+from real.runs import Project
+
+from decent.runtime.attached import overlap
+from decent.worker.parts.chooser import PartChooser, TimedStep
+from decent.worker.parts.slices import Grid
+from decent.worker.wire.messages import Offer
+
+STEPS = 600
+EPOCH = 97
+
+
+class Card:
+    """A card with a queue, in virtual time. It stands in for the clock, the loss and its reader."""
+
+    def __init__(self, host_s: float, card_s: float, habit: str, test_s: float = 0.0) -> None:
+        self.now_s = 0.0
+        self._done_s = [0.0, 0.0]  # of each step
+        self._costs_s = host_s, card_s, test_s
+        self._habit = habit
+
+    def perf_counter(self) -> float:
+        return self.now_s
+
+    def item(self) -> float:
+        self.now_s = max(self.now_s, self._done_s[-1])
+        return 1.0
+
+    def read(self, _: object) -> float:
+        self.now_s = max(self.now_s, self._done_s[-2])
+        return 1.0
+
+    def step(self, share: float) -> None:
+        host_s, card_s, test_s = self._costs_s
+        if len(self._done_s) % EPOCH == 0 and test_s:
+            self.item()
+            self.now_s += test_s
+        if self._habit == "prints its loss":
+            self.item()
+        self.now_s += share * host_s
+        if self._habit == "copies from ordinary memory":
+            self.item()
+        self._done_s.append(max(self.now_s, self._done_s[-1]) + share * card_s)
+
+    def time_without_decent(self, share: float) -> float:
+        for _ in range(STEPS):
+            self.step(share)
+        return self._done_s[-1]
+
+
+def overlap_on(card: Card, workers: int, patch: pytest.MonkeyPatch) -> overlap.StepOverlap:
+    patch.setattr(overlap, "time", card)
+    patch.setattr(overlap, "LateReader", lambda: card)
+    return overlap.StepOverlap(torch.zeros(()), is_alone=workers == 1)
+
+
+HABITS = ["never waits", "prints its loss", "copies from ordinary memory"]
+LOOPS = [*product([0.02, 0.2], [0.0, 0.05, 0.2, 0.8], HABITS, [0.0, 8.0])]
+
+
+@pytest.mark.parametrize("workers", [1, 2, 4])
+def test_a_part_takes_as_long_as_without_decent_and_the_gain_is_true(
+    workers: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for loop in LOOPS:
+        card: Any = Card(*loop)
+        steps = overlap_on(card, workers, monkeypatch)
+        chooser = PartChooser(0, 0, 0, 0.0, Offer())
+        chooser.divide(Grid.of_samples(64, 1, workers), 0.0, fixed_among=workers)
+        for step in range(STEPS):
+            began_s = card.now_s
+            share = chooser.slice_at(step).share
+            card.step(share)
+            _, is_own = steps.end_step(card, share, began_s, must_wait=False)
+            begins_pass = (step + 2) % EPOCH == 0
+            timed = TimedStep(share, card.now_s - began_s, not begins_pass, is_own)
+            chooser.on_step(timed, card.now_s)
+            if steps.is_on:
+                chooser.expect_overlap()
+        assert card.now_s < 1.04 * Card(*loop).time_without_decent(1 / workers), loop
+        if workers > 1 and card.now_s > 20:
+            _, alone_s = chooser.speedup.estimate(card.now_s)
+            assert alone_s == pytest.approx(Card(*loop).time_without_decent(1), rel=0.05), loop
+
+
+@pytest.mark.parametrize("every", [1, 2, 3, 5])
+def test_a_card_does_not_seem_faster_because_its_host_waits_for_peers(
+    every: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    card: Any = Card(0.01, 0.2, "never waits")
+    steps = overlap_on(card, 2, monkeypatch)
+    times_s = []
+    for step in range(100):
+        began_s = card.now_s
+        card.step(1)
+        if steps.end_step(card, 1, began_s, must_wait=False)[1] and step > 10:
+            times_s.append(card.now_s - began_s)
+        if step >= 10 and not step % every:
+            card.now_s += 0.15
+            steps.on_peer_wait()
+    assert len(times_s) > 20
+    assert times_s == pytest.approx([0.205] * len(times_s), abs=0.006)
+
+
+COMPILED = """
+import torch
+
+def counting(name):
+    def backend(graph, inputs):
+        print("COMPILED", name, any(isinstance(each, torch.SymInt) for each in inputs))
+        return graph.forward
+    return backend
+
+class Open(torch.nn.Linear):
+    def forward(self, batch):
+        return super().forward(batch["x"])
+
+class Static(torch.nn.Linear):
+    def forward(self, x):
+        return super().forward(x)
+
+first = torch.compile(Open(4, 1), backend=counting("open"))
+second = torch.compile(Static(4, 1), backend=counting("static"), dynamic=False)
+optimizer = torch.optim.SGD([*first.parameters(), *second.parameters()], 0.01)
+for x in torch.utils.data.DataLoader(torch.randn(320, 4), 32):
+    print("SIZE", len(x))
+    optimizer.zero_grad()
+    (first(batch={"x": x.clone()}) + second(x.clone())).square().mean().backward()
+    optimizer.step()
+"""
+
+
+@pytest.mark.real
+def test_a_model_is_compiled_once_unless_the_script_wants_fixed_shapes(project: Project) -> None:
+    run = project.launch(COMPILED, 2)
+    for log in map(run.log, (0, 1)):
+        assert "SIZE 32" in log
+        assert "SIZE 16" in log
+        assert log.count("COMPILED open") == 1
+        assert "COMPILED static True" not in log
