@@ -20,7 +20,11 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
 ROOT = Path(__file__).resolve().parents[1]
 SHORTER = {
     "experts partition": "--set expert.steps=20 --set router.steps=20",
-    "diffusion_experts.py": "--set expert.steps=20 --set router.steps=20",
+    "diffusion_experts.py": (
+        "--set expert.steps=20 --set router.steps=20 --set partition.experts=2 "
+        "--set sampling.steps=2 --set data.validation=0.01"
+    ),
+    "launch common-model": "--set steps=100",
     "simulate digits -n 16": "--set steps=100",
     "experts evaluate": "--drawn 50",
     "experts learn": "--steps 3 --batch-size 2",

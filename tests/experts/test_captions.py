@@ -15,8 +15,9 @@ from PIL import Image
 from safetensors.torch import load_file
 
 from decent.experts.encoding import texts
-from decent.experts.folder import partition
+from decent.experts.folder import partition, store
 from decent.experts.task import Expert
+from decent.experts.training import side_by_side
 from experts import encoders
 from experts.conftest import ensemble
 
@@ -70,6 +71,11 @@ def test_from_captions_to_samples(photos: Path) -> None:
         drawn.append(load_file("drawn.safetensors")["x"])
     for first, second in ((0, 1), (0, 2), (1, 2)):
         assert not torch.allclose(drawn[first], drawn[second], atol=0.01)
+    given = {}
+    models = {"probe": lambda x, t, condition: given.update(captions=condition) or x}
+    rows, _ = side_by_side.draw_panels(divided, store.open_pipeline(home), models)
+    assert {*rows} == {"a red shoe", "a blue shoe"}
+    torch.testing.assert_close(given["captions"][:: side_by_side.COLUMNS], encoders.Fake()(rows))
 
 
 def test_captions_are_encoded_once_for_all_partitions(

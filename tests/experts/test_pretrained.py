@@ -78,7 +78,7 @@ def initial(home: Path, name: str | int) -> torch.nn.Module:
     return Expert(str(home), name).model()
 
 
-def train(home: Path, name: int) -> None:
+def train(home: Path, name: str | int) -> None:
     """Train an expert for some steps, and store it."""
     task = Expert(str(home), name)
     trainer = Trainer(task, 0, 1, seed=0, batch_size=8)
@@ -178,6 +178,21 @@ def test_adapters_are_stored_without_the_model_below(models: Path, tmp_path: Pat
     shutil.copytree(home / "pretrained", copied / "pretrained")
     with torch.no_grad():
         torch.testing.assert_close(store.load(copied / "expert_0")[0](x, t), answers[1])
+
+
+@pytest.mark.parametrize("rank", [0, 2])
+def test_a_common_model_may_follow_a_pretrained_one(
+    models: Path, tmp_path: Path, rank: int
+) -> None:
+    pytest.importorskip("peft")
+    start = f"expert.start=diffusers:{models / 'pipeline'}"
+    divide(tmp_path, start, f"expert.lora={rank}", "common.steps=3")
+    home = tmp_path / "ensemble"
+    train(home, "common")
+    common = store.load(home / "common")[0]
+    expert = initial(home, 0)
+    torch.testing.assert_close(expert.state_dict(), common.state_dict(), rtol=0, atol=0)
+    assert all(each.requires_grad for each in expert.parameters()) == (rank == 0)
 
 
 TEXT_MODELS = [

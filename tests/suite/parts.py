@@ -77,7 +77,13 @@ SEPARATE = (
     Part(
         "experts",
         tests=("experts/*", "formats/test_captions.py", "formats/test_ensembles.py"),
-        sources=("decent/experts", "decent/cli/experts", "launch/experts*", "tests/formats"),
+        sources=(
+            "decent/experts",
+            "decent/cli/experts",
+            "launch/experts*",
+            "launch/common-model.toml",
+            "tests/formats",
+        ),
         packages=(IMAGES,),
     ),
     Part(
@@ -202,7 +208,13 @@ SEPARATE = (
         packages=(*NETWORKS, "openssh-server"),
         only_real=True,
     ),
-    Part("manual", tests=("test_manual.py",), sources=("README.md", "docs/*.md"), only_real=True),
+    Part(
+        "manual",
+        tests=("test_manual.py",),
+        sources=("README.md", "docs/*.md"),
+        packages=(IMAGES,),
+        only_real=True,
+    ),
     Part(
         "python314",
         tests=("attached/test_python_314.py",),

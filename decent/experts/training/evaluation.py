@@ -34,7 +34,7 @@ from decent.experts.output.picture_grid import are_images
 from decent.experts.training.comparison import training_costs
 from decent.experts.training.quality import SampleQuality
 from decent.experts.training.quality import frechet_distance as frechet_distance
-from decent.experts.training.side_by_side import draw_panels, panels_as_png
+from decent.experts.training.side_by_side import COLUMNS, ROWS, draw_panels, panels_as_png
 from decent.files.writing import write_atomic, write_stored
 from decent.schedule import stream
 
@@ -164,7 +164,7 @@ def evaluate(
     losses: dict[str, Tensor | None] = {}
     active: dict[str, float] = {}
     for name, model in models.items():
-        tell(f"measuring the loss: {name}")
+        tell(f"testing {name}")
         has_loss = name in singles or _has_measurable_loss(name)
         losses[name] = paired(model) if has_loss else None
         active[name] = model.active if isinstance(model, Ensemble) and has_loss else 1.0
@@ -172,9 +172,11 @@ def evaluate(
         steps = pipeline.settings.sampling.steps
         needed_s = steps * sum(_seconds_to_call(model, x, condition) for model in models.values())
         drawn = DRAWN if needed_s < MOST_S else 0
+        wants_samples = needed_s * ROWS * COLUMNS / DRAWN < MOST_S
         if not drawn:
+            also = "" if wants_samples else ", and so is the picture of samples"
             tell(
-                f"the Fréchet distance is left out, because it would take about "
+                f"the Fréchet distance is left out{also}, because it would take about "
                 f"{math.ceil(needed_s / 60)} minutes; to measure it, add --drawn {DRAWN}",
                 lasting=True,
             )
