@@ -28,7 +28,7 @@ def measure(settings: dict[str, Any], progress: Progress) -> Figures:
     with ProcessPoolExecutor(os.cpu_count(), get_context("spawn")) as pool:
         searches = _search(starts, settings["search_rounds"], pool, progress)
         tuned = {name: replace(_best(tried), drawn=base.drawn) for name, tried in searches.items()}
-        trials = _final_trials(tuned, settings)
+        trials = _final_trials(base, tuned, settings)
         every = [trial for own in trials.values() for trial in own]
         results = _run_all(every, pool, lambda action, share: progress(action, 0.4 + 0.6 * share))
     runs = {name: [results[trial] for trial in own] for name, own in trials.items()}
@@ -36,7 +36,7 @@ def measure(settings: dict[str, Any], progress: Progress) -> Figures:
         "accuracy": judge.accuracy,
         "floor": judge.distance(judge.data.rows(slice(base.drawn))),
         "searches": {name: _describe_search(tried) for name, tried in searches.items()},
-        "unfinished_searches": sum(bool(_untried(tried)) for tried in searches.values()),
+        "unfinished_searches": sum(bool(_untried(searches, name)) for name in searches),
         "runs": runs,
         "least_lead": {name: _least_lead(runs[DEFAULT], runs[name]) for name in tuned},
         "table": [_row(name, trials[name][0], own, runs[DEFAULT][0]) for name, own in runs.items()],
@@ -60,7 +60,10 @@ def _run_all(trials: Sequence[Trial], pool: Executor, progress: Progress) -> Res
 def _search(
     starts: dict[str, Trial], rounds: int, pool: Executor, progress: Progress
 ) -> dict[str, Results]:
-    """Double and halve each contender's learning rate and batch size until all four are worse."""
+    """Double and halve each contender's learning rate and batch size until all four are worse.
+
+    Each also tries the best point of the default, in case its own search has passed that by.
+    """
     searches: dict[str, Results] = {name: {} for name in starts}
     due = {name: [trial] for name, trial in starts.items()}
     for _ in range(rounds):
@@ -68,7 +71,7 @@ def _search(
         results = _run_all(every, pool, lambda action, share: progress(f"search: {action}", 0))
         for name, own in due.items():
             searches[name] |= {trial: results[trial] for trial in own}
-        due = {name: _untried(tried)[:1] for name, tried in searches.items()}
+        due = {name: _untried(searches, name)[:1] for name in searches}
     return searches
 
 
@@ -76,14 +79,17 @@ def _best(tried: Results) -> Trial:
     return min(tried, key=lambda trial: tried[trial]["loss"])
 
 
-def _untried(tried: Results) -> list[Trial]:
-    """Return the neighbours of the best trial that have not run yet."""
+def _untried(searches: dict[str, Results], name: str) -> list[Trial]:
+    """Return the trials that the search of one contender still needs."""
+    tried = searches[name]
     best = _best(tried)
+    default = _best(searches[DEFAULT])
     neighbours = [
         replace(best, lr=best.lr * 2),
         replace(best, lr=best.lr / 2),
         replace(best, batch_size=best.batch_size // 2),
         replace(best, batch_size=best.batch_size * 2),
+        replace(best, lr=default.lr, batch_size=default.batch_size),
     ]
     return [trial for trial in neighbours if trial not in tried]
 
@@ -95,13 +101,14 @@ def _describe_search(tried: Results) -> list[Figures]:
     ]
 
 
-def _final_trials(tuned: dict[str, Trial], settings: dict[str, Any]) -> dict[str, list[Trial]]:
-    """Return the contenders with all seeds, and their variants with the first."""
+def _final_trials(
+    base: Trial, tuned: dict[str, Trial], settings: dict[str, Any]
+) -> dict[str, list[Trial]]:
+    """Return the contenders with all seeds, and the variants of `base` with the first."""
     seeds = settings["seeds"]
     trials = {name: [replace(own, seed=seed) for seed in seeds] for name, own in tuned.items()}
-    for name, variant in settings["variants"].items():
-        changes = dict(variant)
-        trials[name] = [_changed(trials[changes.pop("of", DEFAULT)][0], **changes)]
+    for name, changes in settings["variants"].items():
+        trials[name] = [_changed(base, seed=seeds[0], **changes)]
     trials[DEFAULT][0] = _changed(trials[DEFAULT][0], strategies=settings["strategies"])
     return trials
 
