@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import product
 from typing import Any
 
@@ -95,7 +96,7 @@ def test_a_part_takes_as_long_as_without_decent_and_the_gain_is_true(
 def test_a_card_does_not_seem_faster_because_its_host_waits_for_peers(
     every: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    card: Any = Card(0.01, 0.2, "never waits")
+    card: Any = Card(0.02, 0.2, "never waits")
     steps = overlap_on(card, 2, monkeypatch)
     times_s = []
     for step in range(100):
@@ -107,7 +108,19 @@ def test_a_card_does_not_seem_faster_because_its_host_waits_for_peers(
             card.now_s += 0.15
             steps.on_peer_wait()
     assert len(times_s) > 20
-    assert times_s == pytest.approx([0.205] * len(times_s), abs=0.006)
+    assert steps.is_on
+    assert {round(each, 6) for each in times_s} <= {0.2, 0.22}
+
+
+def test_a_worker_keeps_its_pace_until_it_has_timed_overlapping_steps() -> None:
+    chooser = PartChooser(0, 0, 0, 0.0, Offer())
+    chooser.divide(Grid.of_samples(64, 1, 2), 0.0, fixed_among=2)
+    for _ in range(5):
+        chooser.on_step(TimedStep(0.5, 0.2), 0.0)
+    chooser.expect_overlap()
+    for expected_s in (0.2, 0.1):
+        chooser.on_step(TimedStep(0.5, 0.1), 0.0)
+        assert chooser.offer.pace.step_s(0.5) == pytest.approx(expected_s)
 
 
 COMPILED = """
@@ -146,3 +159,33 @@ def test_a_model_is_compiled_once_unless_the_script_wants_fixed_shapes(project: 
         assert "SIZE 16" in log
         assert log.count("COMPILED open") == 1
         assert "COMPILED static True" not in log
+
+
+TESTS_AT_THE_END = """
+import time, torch
+from decent.worker.parts.speedup import Speedup
+
+# Whether the steps give an estimate depends on the load. Here they have saved 100 s.
+Speedup.estimate = lambda self, now_s: (now_s - self._began_s, now_s - self._began_s + 100)
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+began_s = None
+for x in torch.utils.data.DataLoader(torch.randn(32 * 10, 4), 32):
+    time.sleep(0.5)
+    optimizer.zero_grad()
+    model(x).square().mean().backward()
+    optimizer.step()
+    began_s = began_s or time.perf_counter()
+model.eval()
+time.sleep(3)
+print("TOOK", time.perf_counter() - began_s)
+"""
+
+
+@pytest.mark.real
+def test_the_gain_counts_the_time_after_the_last_step(project: Project) -> None:
+    run = project.launch(TESTS_AT_THE_END, 2)
+    took_s = min(float(re.findall(r"TOOK (\S+)", run.log(me))[0]) for me in (0, 1))
+    times = run.summary["sooner"]
+    assert times["took_s"] >= took_s - 0.01
+    assert 50 < times["alone_s"] - times["took_s"] < 100.01  # less the merge

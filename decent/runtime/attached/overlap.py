@@ -14,10 +14,10 @@ from torch import Tensor
 
 from decent.model.device_copies import LateReader, has_streams
 
-COSTLY = 0.05
-"""the share of a step's time from which waiting for the device counts"""
+COSTLY = 0.02
+"""the share of a step's time from which an overlap counts"""
 SHORTEST_S = 0.001
-"""A shorter wait never counts."""
+"""A shorter one never counts."""
 IN_A_ROW = 3
 """costly waits after which steps overlap; a single one may be the operating system's"""
 
@@ -38,13 +38,14 @@ class StepOverlap:
         self._share = 1.0  # of the latest step
         self._shares = {1.0}
 
-    def on_peer_wait(self) -> None:
-        """Note that the host has waited for a peer, while the device may have gone on.
-
-        A worker that is ahead loses nothing by waiting for its device, so the next steps do.
-        """
+    def on_interruption(self) -> None:
+        """Note that the host has waited outside of a step, while the device may have gone on."""
         if not self._has_waited:
             self._has_waited = None
+
+    def on_peer_wait(self) -> None:
+        """Note that this worker is ahead, and so loses nothing if its next steps do not overlap."""
+        self.on_interruption()
         self._exact_steps = 2
 
     def end_step(
@@ -72,7 +73,8 @@ class StepOverlap:
         start_s = time.perf_counter()
         number = value.item()
         now_s = time.perf_counter()
-        is_costly = now_s - start_s > max(SHORTEST_S, COSTLY * (now_s - began_s))
+        overlap_s = min(start_s - began_s, now_s - start_s)  # of the host's work and the device's
+        is_costly = overlap_s > max(SHORTEST_S, COSTLY * (now_s - began_s))
         self._costly_waits = self._costly_waits + 1 if is_costly else 0
         self._losses.read(value)  # so that a later read does not return an old loss
         return number

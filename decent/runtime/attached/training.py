@@ -431,6 +431,7 @@ class ScriptTraining:
             with self._timing_peer_wait():
                 self.division.exchange_before_meeting()
                 self._meetings.flush()
+            self._overlap.on_interruption()
 
     def load_averaged_model(self, saves: bool, is_likely: bool = True) -> None:
         """Load the workers' averaged parameters before the script evaluates or saves the model."""
@@ -442,6 +443,7 @@ class ScriptTraining:
             with self._timing_peer_wait():
                 self.division.exchange_before_meeting()
                 self._meetings.sync_with_peers(is_needed, is_likely)
+            self._overlap.on_interruption()
 
     @property
     def _has_run_ended(self) -> bool:

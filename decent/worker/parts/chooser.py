@@ -185,7 +185,7 @@ class PartChooser:
             if self.times.add(size, max(1e-6, timed.took_s), is_part=share > 0 and not is_trial):
                 self._update_offer()
         elif size:
-            self.times.add_untimed(timed.took_s)
+            self.times.add_untimed(size, timed.took_s)
         elif step > self._timed_step + EXPIRED:
             self.offer = self.offer._replace(pace=None)
         if not share and self.offer.pace is None:  # its training has not begun
@@ -196,7 +196,7 @@ class PartChooser:
             self._plan_trial(share, now_s)
 
     def _update_offer(self) -> None:
-        pace = self.times.pace()
+        pace = self.times.pace() or self.offer.pace  # which stays while times are learned again
         main = self.positions.peers.get(self._main)
         if pace and main and main.part.offer.pace:  # the script ends no sooner than that worker
             pace = pace._replace(pause=max(pace.pause, main.part.offer.pace.pause))

@@ -66,6 +66,7 @@ class StepTimes:
         self._newest = 0, 0.0  # a size, and the time of its first step
         self._recent: deque[float] = deque(maxlen=RECENT)
         self._unusual = 0  # steps in a row
+        self._latest_size = first
         self._has_paused = False  # in the latest step
         self._part = 0  # the size of the latest part that has a base
         self._long_pauses_s = 0.0
@@ -87,6 +88,7 @@ class StepTimes:
         It `is_part` if the worker has trained on its usual part.
         """
         self._steps += 1
+        self._latest_size = size
         if size not in self._learning:
             self._learning[size] = []
             self._newest = size, took_s
@@ -108,10 +110,13 @@ class StepTimes:
             self.slowdown = Mean.without_pauses(self._recent)
         return True
 
-    def add_untimed(self, took_s: float) -> None:
-        """Count the pause in a step that says nothing about the time of its size."""
+    def add_untimed(self, size: int, took_s: float) -> None:
+        """Count the pause in a step whose time may partly be that of the step before."""
+        larger = max(size, self._latest_size)
+        self._latest_size = size
         if self._part:
-            self._count_pause(took_s, self.usual_s(self._part) * self._items / self._part)
+            in_proportion_s = self.usual_s(self._part) * larger / self._part
+            self._count_pause(took_s, self.usual_s(larger) or in_proportion_s)
 
     def forget_times(self) -> None:
         """Learn the times of all sizes again. The pauses and the cost of a new size stay."""
