@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from decent.files.machines import read_machines
 from decent.files.writing import read_json
 from launcher.averaging import until
 from launcher.homes import Homes, router_address
@@ -170,6 +171,7 @@ def test_three_in_one_home(three: Homes, tmp_path: Path) -> None:
         person.ends()
         assert "\x1b" not in person.screen
         assert not re.search("(?m)^(warning|error)", person.screen)
+    assert sum(each.own_steps > 0 for each in read_machines(first.run_folder)) == 3
     stranger.ends(1)
     assert [path.name for path in stranger.folder.iterdir()] == ["x.log"]
     assert first.model == second.model == third.model
@@ -214,7 +216,12 @@ def test_three_homes_outlive_the_one_that_invited(three: Homes, tmp_path: Path) 
     first.start(*invite)
     assert first.reads(LINE) == line
     assert int(first.reads(r"begins at step (\d+)")) > 100
-    until(lambda: "3 machines do" in third.screen, "all train", third.process)
+
+    def all_train() -> bool:
+        machines = read_machines(third.run_folder)
+        return sum(each.state == "training" and bool(each.steps_per_s) for each in machines) == 3
+
+    until(all_train, "all train", third.process)
     first.in_another_terminal("finish", str(first.run_folder))
     for person in (first, second, third):
         person.ends()
