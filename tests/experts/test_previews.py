@@ -61,7 +61,8 @@ def partitioned(tmp_path: Path) -> Partitioned:
         chosen = settings.load(None, [
             "data.source=digits", "data.latent=none", "partition.features=latent",
             "partition.experts=2", "partition.fine=4", "expert.steps=30", "expert.batch_size=8",
-            "sampling.preview_every=10", "sampling.steps=4", *overrides,
+            "sampling.preview_every=10", "sampling.steps=4", "common.steps=0", "router.steps=5",
+            *overrides,
         ])  # fmt: skip
         partition(chosen, tmp_path / name)
         return tmp_path / name

@@ -15,6 +15,7 @@ from click.testing import CliRunner
 from decent.cli import main
 
 SMALL = ["expert.steps=20", "router.steps=20", "partition.experts=2", "partition.fine=4"]
+SMALL += ["common.steps=30"]
 
 
 @pytest.fixture

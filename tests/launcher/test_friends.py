@@ -187,7 +187,7 @@ def test_three_in_one_home(three: Homes, tmp_path: Path) -> None:
                 assert words in table
             assert "All 3 workers were merged" in text
             assert "audit passed" in text
-            assert re.search(r"3 machines have done [234]\.\d times", text)
+            assert len(re.findall(r"\b[2-4]\d %", table)) == 3  # their shares of the work
             assert not re.search(r"failed|dead|restarted|lost|Warning|–\s", text), text
             assert not page.find_elements("css selector", ".red, .yellow, img, script")
             plots = page.find_elements("css selector", "figure svg")

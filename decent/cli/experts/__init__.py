@@ -201,6 +201,7 @@ def train(folder: Path, chosen: tuple[int, ...], common: bool, dense: bool, **gi
     from decent.experts.model.records import BASELINES, COMMON, DENSE, expert_name
     from decent.experts.model.settings import read_settings
     from decent.experts.task import check_has_common
+    from decent.model.devices import find_devices
 
     count = manifest.read(folder).experts
     if sum([bool(chosen), common, dense]) > 1:
@@ -213,6 +214,7 @@ def train(folder: Path, chosen: tuple[int, ...], common: bool, dense: bool, **gi
     if wrong := [k for k in chosen if k >= count]:
         message = f"there is no expert {wrong[0]}; the ensemble has {count}"
         raise ConfigError(message, remedy=f"give a number from 0 to {count - 1}")
+    find_devices(given["device"])  # raises before anything is written
     if dense:
         _train_networks(folder, [DENSE] if given["steps"] else BASELINES, **given)
         return
