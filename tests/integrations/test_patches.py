@@ -33,6 +33,7 @@ PATCHED = {
         "gc": "collect",
         "torch": "save",
         "torch:OutOfMemoryError": "__init__",
+        "torch._dynamo:OptimizedModule": "__call__",
         "torch.amp:GradScaler": "step scale",
         "torch.autograd": "backward grad",
         "torch.distributed": "init_process_group",
