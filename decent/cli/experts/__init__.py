@@ -300,7 +300,7 @@ def _train_networks(
 
     `given` are further arguments of `experts.launch.parallel.train`.
     """
-    from decent.compat import unfinished
+    from decent.compat.checkpoints import find_old_checkpoints
     from decent.experts.folder import manifest, preview_page, store
     from decent.experts.launch.live import TrainingsView
     from decent.experts.launch.parallel import run_folder, train
@@ -316,7 +316,7 @@ def _train_networks(
         for name in names
         if not store.is_trained(folder, name) and not run_folder(folder, name).exists()
     ]
-    for checkpoint in unfinished.find_old_checkpoints(folder, new):
+    for checkpoint in find_old_checkpoints(folder, new):
         click.echo(
             f"{checkpoint} was written by the release 4103461. This version cannot continue it and "
             "trains from the start, with the same result. That release can continue it",
