@@ -35,10 +35,11 @@ def test_only_settings_of_the_network_must_stay(
     tmp_path: Path, name: str, change: str, changed: str
 ) -> None:
     write(tmp_path)
-    check_unchanged(tmp_path, name, training_config(tmp_path, name), resumes=False)
-    check_unchanged(tmp_path, name, training_config(tmp_path, name), resumes=True)
+    steps = 300 if name == "dense" else None  # its own number follows from the partition
+    check_unchanged(tmp_path, name, training_config(tmp_path, name, steps), resumes=False)
+    check_unchanged(tmp_path, name, training_config(tmp_path, name, steps), resumes=True)
     write(tmp_path, change)
-    config = training_config(tmp_path, name)
+    config = training_config(tmp_path, name, steps)
     if not changed:
         check_unchanged(tmp_path, name, config, resumes=True)
         return
