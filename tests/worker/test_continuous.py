@@ -401,6 +401,20 @@ def test_the_first_change_of_an_unchanged_script_is_not_held_until_a_heartbeat(
     assert 0 < held_s < first_s + 0.2
 
 
+@pytest.mark.parametrize(("share", "flushes"), [(0.0, False), (0.0, True), (0.5, True)])
+def test_a_script_loses_no_training_to_a_peer_that_never_steps(share: float, flushes: bool) -> None:
+    initial = np.tile(START / 100, (2, 1))
+    c = make(2, descend, initial=initial, paces=[Pace(0.2), Pace(1000)], steps=50)
+    c.workers[0].run_progress.training = Training(part=Part())
+    c.workers[1].run_progress.training = Training(part=Part(share))
+    c.run(2.05)
+    if flushes:
+        means(c.workers[0]).sender.flush(within_s=1)
+    c.run(2.15)
+    assert not means(c.workers[0]).replica.screen.holds
+    assert means(c.workers[0]).replica.history.counts[0] > 0
+
+
 def test_a_worker_that_diverges_slowly_is_left_out_when_the_others_have_calmed_down() -> None:
     """Its changes double with each step, and stay below eight times the first ones for long."""
 

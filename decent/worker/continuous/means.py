@@ -162,8 +162,8 @@ class ContinuousMeans:
         self.replica.give_up_held(self.context.now_s)
 
     def _recheck_held_changes(self) -> None:
-        if self.replica.screen.holds and self.replica.complete and not self._fixed:
-            self.sender.passes_outlier_check()
+        if not self._fixed:
+            self.sender.recheck_held_changes()
 
     # statuses
 

@@ -28,7 +28,7 @@ from decent.worker.continuous.screen import ROUNDING, OutlierDecision
 from decent.worker.continuous.shares import UpdateWeight, WeightedWorker, update_weight_of
 from decent.worker.continuous.step_size import warmup_progress
 from decent.worker.deferred import Action
-from decent.worker.means.screening import BEHIND
+from decent.worker.means.screening import BEHIND, LAG
 from decent.worker.progress import ProgressTracker
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
@@ -145,6 +145,8 @@ class Sender:
     def flush(self, within_s: float, overtime_s: float = 0.0) -> None:
         """Start to send all unsent changes, for at most these times or until the next step."""
         self._flush = FlushRequest(self._progress.step, self._context.now_s + within_s, overtime_s)
+        if self._replica.screen.holds:
+            self._context.deferred.run("judge", self.recheck_held_changes, self._context.now_s)
 
     def drop_rest(self) -> None:
         """Give up the unsent changes, and what was proposed to this worker."""
@@ -316,7 +318,7 @@ class Sender:
         context = self._context
         steps = context.clock.steps
         statuses = [other.status for other in replica.peers_not_dead if other.status is not None]
-        decision = replica.screen.decide(steps, [each for each in statuses if each.root])
+        decision = replica.screen.decide(steps, [*filter(self._is_witness, statuses)])
         for worker in replica.screen.suspect:
             context.count_outlier_update(worker, left_out=False)
         if decision is OutlierDecision.DROP:
@@ -328,6 +330,25 @@ class Sender:
             self._round = None
             self.next_step = steps + 1
         return decision is OutlierDecision.SEND
+
+    def recheck_held_changes(self) -> None:
+        """Decide again whether changes that were held as outliers may be sent."""
+        if self._replica.screen.holds and self._replica.complete:
+            self.passes_outlier_check()
+
+    def _is_witness(self, status: m.Status) -> bool:
+        """Return whether to compare changes with this peer's, or to wait for its first step.
+
+        The worker of an unchanged script may never make one: if it has no part of the batches, or
+        has not begun by the time that the script needs the common model.
+        """
+        report = self._progress.reports.get(status.src)
+        part = report.training.part if report else None
+        if part is not None and not status.report.step:
+            is_too_late = self._is_flushing and self._context.clock.steps > LAG
+            if is_too_late or not part.share:
+                return False
+        return bool(status.root)
 
     def _encode_update(self, changes: Changes, version: int) -> None:
         """Encode a piece's changes and send them. Encoding may be slow, so it holds no lock."""
