@@ -117,6 +117,7 @@ $(BASE): pyproject.toml $(CONSTRAINTS)
 			"On Debian and Ubuntu: apt-get install python3-venv" >&2; exit 1; }
 	@$(PIP) 'pip>=25.1'
 	@$(PIP) -e .
+	@$(BIN)/python -c 'import decent.worker.kernels'  # compiles them, as a first run would
 	@touch $@
 
 $(DEV): $(BASE)

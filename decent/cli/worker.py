@@ -61,6 +61,7 @@ def worker(
     from decent.launcher import hosts
     from decent.launcher.assigned import AssignedWorkers, default_rendezvous
     from decent.launcher.rendezvous import RendezvousAddress
+    from decent.system import fork_server
 
     address = rendezvous or default_rendezvous(os.environ)
     if address is None:
@@ -97,4 +98,5 @@ def worker(
             plan = run.plan_to_resume(resume, own)
         else:
             plan = run.plan_to_join(target, own, script, place)
+        fork_server.prepare_early()  # it imports torch while the machines find each other
         ctx.exit(run.execute_plan(plan, share.launch, own, resume_command))

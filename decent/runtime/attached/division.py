@@ -90,6 +90,7 @@ class StepDivision:
         self._looked_s = -math.inf  # at its memory
         self._data_digest = 0  # see `StepAgreement`
         self._told_s = -math.inf
+        self._polled_s = -math.inf  # in a meeting
         self._sizes: tuple[int, ...] = ()  # of the parts in the latest step
         self._said = set[str]()
         self._stalls = Stalls()
@@ -455,7 +456,9 @@ class StepDivision:
         One that has stalled is given up, unless it writes this machine's files.
         """
         self.exchange()
-        self._gossip.poll_while_waiting()
+        if time.perf_counter() > self._polled_s + POLL_S:  # the communicator may need the core
+            self._gossip.poll_while_waiting()
+            self._polled_s = time.perf_counter()
         awaited = []
         for worker in () if self._gossip.is_stopped else self._positions.laggards(0):
             step, part, _ = self._positions.peers[worker]
