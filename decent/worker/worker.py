@@ -38,6 +38,7 @@ from decent.worker.means.merges import FinalAllReduces
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.means.reductions import FIRST_MEAN
 from decent.worker.means.uncalled_means import UncalledMeans
+from decent.worker.memos import Memos
 from decent.worker.pace import AdaptiveMomentum, RateMeter, check_system
 from decent.worker.pairs.exchanges import Exchanges
 from decent.worker.pairs.mixing import ChunkMixer
@@ -173,6 +174,7 @@ class Worker:
         )
         self.departure = Departure(context, self.exchanges)
         self.parcels = Parcels(context, self.peers, slots.array[0])
+        self.memos = Memos(context, self.peers, context.limits.chunk * state.itemsize)
 
         parts: dict[str, CheckpointedComponent] = {
             "clock": clock,
@@ -446,6 +448,9 @@ class Worker:
             self.membership.on_heartbeat(peer, message)
         elif isinstance(message, m.ParcelMessage):
             self.parcels.receive(packet)
+        elif isinstance(message, m.Memo):
+            assert packet.payload is not None
+            self.memos.receive(message, packet.payload.tobytes())
         elif isinstance(message, m.Gone):
             self.membership.on_end(peer.id, message.reason)
         elif isinstance(self.means, ContinuousMeans):

@@ -65,6 +65,7 @@ PACKETS = [
     Packet(m.Shown(1, 0, 7, 4, 1.5, 300), VALUES),
     Packet(m.Parcel(1, 0, 7, 4, 1.5, 99, 300), BYTES),
     Packet(m.Delivered(1, 0, 7, 4, 1.5)),
+    Packet(m.Memo(1, 0, 7, 99), BYTES),
     Packet(m.Ready(1, 0, 7, 0, (2, 300))),
     Packet(m.Begin(1, 0, 7, 0, ())),
     Packet(m.Partial(1, 0, 7, 0, (3,), 5, 1.5, 1.0), VALUES),

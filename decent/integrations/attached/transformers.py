@@ -16,6 +16,7 @@ from transformers.trainer_utils import get_last_checkpoint
 from decent.files.worker_log import say
 from decent.integrations import transformers as callbacks
 from decent.integrations.attached.process_index import override_indices
+from decent.integrations.attached.trainer_evaluation import TrainerEvaluations
 from decent.runtime.attached.choice import FrameworkInfo
 from decent.runtime.attached.hooks import override_unless_main
 from decent.runtime.attached.main_process import has_main_died, is_main
@@ -51,14 +52,17 @@ def _train(
     if not is_main():
         trainer.args.save_strategy = type(trainer.args.save_strategy)("no")
     checkpoint = _local_checkpoint(resume_from_checkpoint, trainer.args.output_dir)
+    evaluations = TrainerEvaluations(script, trainer)
     with (
         patched_method("transformers", trainer, "get_batch_samples", steps.get_batches),
         patched_method("transformers", trainer, "training_step", steps.train_on),
+        patched_method("transformers", trainer, "evaluation_loop", evaluations.run),
     ):
         try:
             return original(trainer, checkpoint, *arguments, **options)
         finally:
             script.framework = FrameworkInfo()
+            script.disconnect()
 
 
 def _local_checkpoint(checkpoint: Any, folder: str) -> Any:
@@ -139,7 +143,7 @@ class _StepCallback(callbacks.EvaluationRecorder):
             control.should_evaluate |= args.eval_strategy == "steps"
             control.should_save |= args.save_strategy == "steps"
         elif control.should_training_stop:
-            self._script.merge()
+            self._script.merge(stays_connected=args.eval_strategy != "no")
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._leave_out_repeated_work(control)

@@ -70,6 +70,9 @@ class ScriptObserver:
         self.files = OwnFiles(self.turns.wait_until_prepared, self._is_main_behind)
         self.loss: Tensor | None = None
         """of the present step"""
+        self.saved_in_evaluations_s = 0.0
+        """by dividing those of the latest training"""
+        self._still_connected: ScriptTraining | None = None  # after its merge
         self._logs = None
         if world.folder is not None and is_main():
             self._logs = ResumedLogs(RunFolder(world.folder).worker(world.me))
@@ -166,6 +169,8 @@ class ScriptObserver:
         if self.training is not None:
             self.training.merge_without_loading(self._kinds)
         self._release_training()
+        self.disconnect()
+        self.saved_in_evaluations_s = 0.0
         gc.collect()
         optimizers = [each for each in self._learnable if goes_on or each not in self._past]
         self._past.update(optimizers)
@@ -421,11 +426,29 @@ class ScriptObserver:
         """The training in progress; None before its first step and after the script ends it."""
         return self.training if self.is_observed else None
 
-    def merge(self) -> None:
-        """End the training, and give the script the merged model."""
+    @property
+    def connected_training(self) -> ScriptTraining | None:
+        """The training whose peers can be reached, even if it has merged."""
+        training = self.current_training or self._still_connected
+        return None if training is None or training.gossip.has_ended else training
+
+    def disconnect(self) -> None:
+        """End the communicator of a training that has stayed connected after its merge."""
+        if self._still_connected is not None:
+            self._still_connected.gossip.close()
+            self._still_connected = None
+
+    def merge(self, stays_connected: bool = False) -> None:
+        """End the training, and give the script the merged model.
+
+        A worker that `stays_connected` can divide evaluations until the next call or `disconnect`.
+        """
+        self.disconnect()
         if self.training is not None:
             with self._in_decent_code():
-                self.training.merge()
+                self.training.merge(stays_connected)
+            if stays_connected:
+                self._still_connected = self.training
             self._hide_repeated_writes(False)
             if not self.training.is_over:
                 self._release_training()
@@ -546,7 +569,7 @@ class ScriptObserver:
         gain = self._gain if self.training is None else self.training.gain
         if gain is not None:
             took_s = round(time.perf_counter() - gain.began_s, 2)
-            alone_s = round(took_s + gain.saved_s, 2)
+            alone_s = round(took_s + gain.saved_s + self.saved_in_evaluations_s, 2)
             here().report({"sooner": {"took_s": took_s, "alone_s": alone_s}})
 
 

@@ -23,6 +23,7 @@ from decent.model.modules import unfrozen
 from decent.runtime.attached import agreement
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode
 from decent.runtime.attached.division import LATE_LOADER, StepDivision
+from decent.runtime.attached.evaluation import DividedEvaluation
 from decent.runtime.attached.gossip import AttachedGossip
 from decent.runtime.attached.loaders import LoaderTracker
 from decent.runtime.attached.losses import graph
@@ -412,6 +413,28 @@ class ScriptTraining:
         if not self.skips_current_step:
             self._waited_s += waited_s
 
+    # evaluations
+
+    @property
+    def part_of_evaluation(self) -> BatchSlice | None:
+        """This worker's slice of an evaluation's batches; None if it computes all of them."""
+        me = self._world.me
+        sizes = self._chooser.latest_sizes
+        is_private = self._world.config.work.data == "private"
+        if is_private or not self.division.is_divided or me not in sizes or len(sizes) == 1:
+            return None
+        before = sum(size for worker, size in sizes.items() if worker < me)
+        total = sum(sizes.values())
+        return BatchSlice(before / total, (before + sizes[me]) / total)
+
+    def begin_evaluation(self, label: str) -> DividedEvaluation:
+        """Return an evaluation of the script's present model, together with the peers."""
+        session = self.gossip.peer_session
+        assert session is not None
+        buffers = [each for module in self.model.modules for each in module.buffers()]
+        tensors = [*self.model.learnable, *buffers]
+        return DividedEvaluation(session, [*self._positions.peers], tensors, label)
+
     # meetings, and the end
 
     @property
@@ -467,8 +490,11 @@ class ScriptTraining:
             say(f"worker {self._world.me}: the rest of the script is skipped")
             raise SystemExit(0)
 
-    def merge(self) -> None:
-        """Give the script the merged model, because its training has ended."""
+    def merge(self, stays_connected: bool = False) -> None:
+        """Give the script the merged model, because its training has ended.
+
+        If the worker `stays_connected`, the caller has to close `gossip`.
+        """
         if self.is_merged:
             return
         meetings = self._meetings
@@ -478,7 +504,7 @@ class ScriptTraining:
                 return
             with self._timing_peer_wait():
                 meetings.end()  # so the script keeps what it has tested and saved
-        self._merge()
+        self._merge(stays_connected)
         self.merged_values = SampledValues(self.model.learnable)
         pin_schedule_free_weights(self.optimizers)
         say(f"worker {self._world.me}: the script has the merged model from here on")
@@ -517,7 +543,7 @@ class ScriptTraining:
         for parameter, values in zip(learnable, own, strict=True):
             parameter.data = values
 
-    def _merge(self) -> None:
+    def _merge(self, stays_connected: bool = False) -> None:
         self.is_merged = True
         self._numbers.leave_pass(self.step)
         self._show_speedup(self._stepped_s)
@@ -529,7 +555,10 @@ class ScriptTraining:
         self.gossip.merge()
         self.division.warn_after_merge()
         self._chooser.skips_to = sys.maxsize  # later steps do nothing
-        self.gossip.close()
+        if stays_connected:
+            self._world.stop.patient = False  # no step follows that would look for a signal
+        else:
+            self.gossip.close()
         if self.gain is not None:
             self.gain = self.gain.after_delay(time.perf_counter() - start_s)
 

@@ -22,6 +22,8 @@ Messages are dictionaries. The training process sends {do: …}:
     drop      give up what they still lack
     leave     within_s: exchange once more with each neighbour, because the worker leaves
     exchange  outgoing, senders, label: trade parcels with peers (see `worker.parcels`)
+    memo      receivers, name, content: send it (see `worker.memos`)
+    memos     hand over those that have come
     close     end
 
 The communicator sends:
@@ -36,6 +38,7 @@ The communicator sends:
     reclaimed the worker does not use `base` any more
     left      the neighbours with which the last exchange is complete
     parcels   of each sender; or None and the `awaited` peers, if these take long
+    memos     the sender, name and content of each
     stats     counters, at the end
     error     the error's type, and its text
 """
@@ -273,6 +276,10 @@ class Communicator:
                 self.worker.depart(message["within_s"], self.now())
             elif message["do"] == "exchange":
                 self._begin_exchange(message)
+            elif message["do"] == "memo":
+                self.worker.memos.send(message["receivers"], message["name"], message["content"])
+            elif message["do"] == "memos":
+                self._send_to_training(memos=self.worker.memos.take())
             elif message["do"] == "close":
                 self._close_at_s = self.now() + LINGER_S
 

@@ -54,6 +54,7 @@ from decent.transport import configured
 from decent.worker import CheckpointSpan
 from decent.worker.continuous.sender import MUCH_UNSENT
 from decent.worker.ledger.probes import RandomProjections, StepMeter
+from decent.worker.memos import ReceivedMemo
 from decent.worker.wire import messages as m
 
 Vector = np.ndarray[Any, Any]
@@ -545,6 +546,15 @@ class PeerSession(Session):
                 answer = self._communicator.wait_for("parcels")
             self._world.report({"doing": ""})
         return dict(answer["parcels"])
+
+    def send_memo(self, receivers: Sequence[int], name: int, content: bytes) -> None:
+        """Send peers a memo, which may be lost."""
+        self._communicator.send(do="memo", receivers=receivers, name=name, content=content)
+
+    def take_memos(self) -> list[ReceivedMemo]:
+        """Return the peers' memos that have come since the last call."""
+        self._communicator.send(do="memos")
+        return [ReceivedMemo(*each) for each in self._communicator.wait_for("memos")["memos"]]
 
     def flush(self, within_s: float, overtime_s: float = 0.0) -> None:
         """Start sending the peers all changes that are still unsent (see `Sender.flush`)."""

@@ -695,8 +695,14 @@ class Delivered(ParcelMessage, frozen=True):
     """Acknowledges the chunk of a parcel that was sent at `asked_s`."""
 
 
-WithPayload = (Request, Reply, Shown, Partial, Result, Update, Proposal, Values, Mix, Parcel)
-Coded = (Request, Reply, Partial, Result, Update, Proposal, Values, Mix, Parcel)
+class Memo(Message, frozen=True):
+    """A result that the addressee may otherwise have to compute (see `worker.memos`)."""
+
+    name: Check
+
+
+WithPayload = (Request, Reply, Shown, Partial, Result, Update, Proposal, Values, Mix, Parcel, Memo)
+Coded = (Request, Reply, Partial, Result, Update, Proposal, Values, Mix, Parcel, Memo)
 SideChannel = (Beat, Taken, Status, Delivered)
 """small messages that measure the round trip. They have their own connection, so that they do not
 wait behind payloads"""
@@ -727,7 +733,7 @@ class Packet(NamedTuple):
     @property
     def key(self) -> tuple[Any, ...]:
         """A key for deduplication, equal for a packet and its retransmissions."""
-        names = "src", "dst", "to_epoch", "round", "dead", "of", "seq", "chunk", "content"
+        names = "src", "dst", "to_epoch", "round", "dead", "of", "seq", "chunk", "content", "name"
         return type(self.message), *(getattr(self.message, name, None) for name in names)
 
     @property

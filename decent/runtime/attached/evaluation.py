@@ -1,0 +1,167 @@
+"""Divide the batches of an evaluation among the workers, without waiting for any of them.
+
+Before the script's own pass, a worker computes its part of the batches, and sends the results to
+its peers. The script's pass then computes only the results that are still missing. A result is
+named by a digest of the model and the batch, so one of another model or of other data is not used.
+It is sent only to peers that have announced the same model and first batch.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from statistics import fmean
+from typing import Any
+
+import msgspec
+import safetensors.torch
+import xxhash
+from safetensors import SafetensorError
+from torch import Tensor
+
+from decent.runtime.attached.random_numbers import GENERATORS
+from decent.runtime.training_process.first_batch import batch_digest
+from decent.runtime.training_process.session import PeerSession
+from decent.worker import memos
+from decent.worker.parts.slices import BatchSlice
+
+Batch = Mapping[str, Any]
+Compute = Callable[[Batch], Any]
+"""returns tensors and plain values, in tuples and lists"""
+MODEL_VALUES = 1024
+"""of each tensor, by which models are compared"""
+ANNOUNCEMENT = b"\0"
+TENSOR, TUPLE = 1, 2
+"""extension types of MessagePack"""
+
+
+class DividedEvaluation:
+    """One evaluation of the `model` with these tensors. `label` tells it from other evaluations."""
+
+    def __init__(
+        self, session: PeerSession, peers: list[int], model: list[Tensor], label: str
+    ) -> None:
+        self.saved_s = 0.0
+        """an estimate of the time that this has saved; negative if it has cost time"""
+        self._session = session
+        self._peers = peers
+        self._device = model[0].device
+        self._prefix = f"{label} {batch_digest(model, MODEL_VALUES)}"
+        self._results: dict[int, bytes] = {}
+        self._own: list[int] = []  # the names of those that were computed here
+        self._own_bytes = 0
+        self._own_s: list[float] = []
+        self._announcers = defaultdict[int, list[int]](list)  # by the name of their first batch
+        self._first_name = 0
+        self._sent: dict[int, int] = {}  # how many of the own results each peer was sent
+        self._position = 0  # in the script's pass
+
+    def compute_part(self, batches: Collection[Batch], part: BatchSlice, compute: Compute) -> None:
+        """Compute this worker's `part` of the `batches`, as long as the results can be shared."""
+        start_s = time.perf_counter()
+        own = range(len(batches))[part.to_indices(len(batches))]
+        can_share = True
+        with _keeping_random_numbers():
+            for position, batch in enumerate(batches):  # to the end, which a loader may need
+                can_share &= _has_only_tensors(batch)
+                if position == 0:
+                    numbers = _random_digests()
+                    self._first_name = self._name(position, batch)
+                    self._session.send_memo(self._peers, self._first_name, ANNOUNCEMENT)
+                if can_share and position in own:
+                    can_share = self._compute_own(position, batch, compute, numbers)
+                    self._exchange()
+        self.saved_s -= time.perf_counter() - start_s
+
+    def next_result(self, batch: Batch, compute: Compute) -> Any:
+        """Return the result of the next batch of the script's pass."""
+        position = self._position
+        self._position += 1
+        if not (self._own and _has_only_tensors(batch)):
+            return compute(batch)
+        name = self._name(position, batch)
+        if name not in self._results:
+            self._exchange()
+        if name in self._results:
+            with suppress(msgspec.DecodeError, SafetensorError, KeyError):  # a peer's is malformed
+                result = self._decode(self._results[name])
+                self.saved_s += fmean(self._own_s)
+                return result
+        return compute(batch)
+
+    def _compute_own(
+        self, position: int, batch: Batch, compute: Compute, numbers: list[int]
+    ) -> bool:
+        """Keep a result and return True, unless it is random, too large, or of an unknown type."""
+        name = self._name(position, batch)
+        start_s = time.perf_counter()
+        result = compute(batch)
+        try:
+            content = _encode(result)
+        except TypeError:
+            return False
+        self._own_bytes += len(content) + memos.OVERHEAD
+        has_room = len(content) <= memos.MOST_BYTES and self._own_bytes <= memos.ROOM
+        if not has_room or _random_digests() != numbers:
+            return False
+        self._own_s.append(time.perf_counter() - start_s)
+        self._own.append(name)
+        self._results[name] = content
+        return True
+
+    def _exchange(self) -> None:
+        for sender, name, content in self._session.take_memos():
+            if content == ANNOUNCEMENT:
+                self._announcers[name].append(sender)
+            else:
+                self._results.setdefault(name, content)
+        for peer in self._announcers[self._first_name]:
+            for name in self._own[self._sent.get(peer, 0) :]:
+                self._session.send_memo([peer], name, self._results[name])
+            self._sent[peer] = len(self._own)
+
+    def _name(self, position: int, batch: Batch) -> int:
+        digest = batch_digest(batch, at_most=2**62)
+        return xxhash.xxh3_64_intdigest(f"{self._prefix} {position} {digest}".encode())
+
+    def _decode(self, content: bytes | memoryview) -> Any:
+        def decode_extension(kind: int, data: memoryview) -> Any:
+            if kind == TUPLE:
+                return tuple(self._decode(data))
+            return safetensors.torch.load(bytes(data))["values"].to(self._device)
+
+        return msgspec.msgpack.decode(content, ext_hook=decode_extension)
+
+
+def _encode(value: Any) -> bytes:
+    """Return `value` as MessagePack. Raises TypeError if that would not restore it."""
+    if isinstance(value, Tensor):
+        data = safetensors.torch.save({"values": value.detach().cpu().contiguous()})
+        value = msgspec.msgpack.Ext(TENSOR, data)
+    elif type(value) is tuple:
+        value = msgspec.msgpack.Ext(TUPLE, _encode([*value]))
+    elif type(value) is list:
+        value = [msgspec.Raw(_encode(each)) for each in value]
+    elif not isinstance(value, str | int | float | None):
+        raise TypeError(f"cannot share a {type(value).__name__}")
+    return msgspec.msgpack.encode(value)
+
+
+def _has_only_tensors(batch: object) -> bool:
+    return isinstance(batch, Mapping) and all(isinstance(each, Tensor) for each in batch.values())
+
+
+def _random_digests() -> list[int]:
+    return [each.digest(each.get_state()) for each in GENERATORS]
+
+
+@contextmanager
+def _keeping_random_numbers() -> Iterator[None]:
+    states = {each: each.get_state() for each in GENERATORS}
+    try:
+        yield
+    finally:
+        for each, state in states.items():
+            each.set_state(state)

@@ -1,0 +1,56 @@
+"""Memos: small named results that spare a peer some work. A lost one is not sent again."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import numpy as np
+
+from decent.worker.context import Context
+from decent.worker.peers.peer import Peers
+from decent.worker.wire import messages as m
+
+MOST_BYTES = 1 << 17
+"""in one memo"""
+ROOM = 1 << 22
+"""bytes that are kept of each peer, until training takes them"""
+OVERHEAD = 256
+"""bytes that each memo counts in addition"""
+
+
+class ReceivedMemo(NamedTuple):
+    sender: int
+    name: int
+    content: bytes
+
+
+class Memos:
+    """Sends and keeps the memos of one worker. Its messages carry at most `chunk_bytes`."""
+
+    def __init__(self, context: Context, peers: Peers, chunk_bytes: int) -> None:
+        self._context = context
+        self._peers = peers
+        self._chunk_bytes = chunk_bytes
+        self._received: list[ReceivedMemo] = []
+        self._stored_bytes = Counter[int]()
+
+    def send(self, receivers: Iterable[int], name: int, content: bytes) -> None:
+        """Send a memo to those of the `receivers` that are alive, if it fits into a message."""
+        for peer in receivers:
+            if self._peers[peer].state == "alive" and len(content) <= self._chunk_bytes:
+                self._context.send(peer, m.Memo, np.frombuffer(content, np.uint8), name=name)
+
+    def receive(self, memo: m.Memo, content: bytes) -> None:
+        """Keep a peer's memo, if there is room."""
+        self._stored_bytes[memo.src] += len(content) + OVERHEAD
+        if self._stored_bytes[memo.src] <= ROOM:
+            self._received.append(ReceivedMemo(memo.src, memo.name, content))
+
+    def take(self) -> list[ReceivedMemo]:
+        """Return the memos that have come since the last call."""
+        received = self._received
+        self._received = []
+        self._stored_bytes.clear()
+        return received
