@@ -99,6 +99,8 @@ class Limits:
     """whether one worker of several may end with a merge of its own model only"""
     prompt_statuses: int = 16
     """how many statuses a large run sends without its usual pause, so that link rates rise early"""
+    least_effort: float = 1.0
+    """Dense codes lower `effort` to this, as far as they still send each value every other step."""
 
 
 class LocalPeers:
@@ -242,6 +244,10 @@ class Context:
                 self.post(item)
             else:
                 resume(item)
+
+    def unhurried_s(self, work_s: float, share: float = 1.0) -> float:
+        """Return the time over which `work_s` on a `share` of the model is spread, at the least."""
+        return min(work_s / self.limits.least_effort, 2 * share * (self.clock.step_s or 0.0))
 
     def count_exchange(self, peer: int) -> None:
         """Record the step and the time at which an exchange with `peer` has completed."""

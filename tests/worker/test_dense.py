@@ -201,6 +201,22 @@ def test_link_and_processor_choose_the_code(
 
 
 @pytest.mark.parametrize(
+    ("work_steps", "round_steps"), [(0.01, 1), (0.06, 1.5), (0.3, 2), (0.8, 4)]
+)
+def test_a_shared_core_is_spared_until_a_round_takes_two_steps(
+    work_steps: float, round_steps: float
+) -> None:
+    each_s = work_steps * STEP_S / VALUES / 2
+    costs = Costs(2 * each_s, 30 * each_s, each_s, each_s)
+    limits = replace(DENSE, costs=costs, effort=0.2, least_effort=0.04)
+    c = workers(2, limits=limits, steps=100).run(30 * STEP_S)
+    stats = c.workers[0].context.stats
+    before = stats.dense_rounds
+    c.run(90 * STEP_S)
+    assert 60 / (stats.dense_rounds - before) == pytest.approx(round_steps, rel=0.15)
+
+
+@pytest.mark.parametrize(
     ("link_bits", "work_steps", "expected"),
     [(100, 0.01, []), (1, 0.01, []), (0.1, 0.01, ["link"]), (100, 6, ["processor"])],
 )

@@ -67,6 +67,8 @@ MANY_STEPS = 20
 """local steps after which a worker is expected to have changed its model, and to have sent that"""
 SPARING = 0.2
 """the effort of a communicator that takes its time from a script which should end sooner"""
+LEAST_EFFORT = 0.04
+"""of such a communicator, for each thread that trains on the CPU"""
 COPY_S = 5.0
 """time in which the parameters of any model reach the communicator"""
 
@@ -788,7 +790,9 @@ def communicator_spec(
         checkpoint_every=runtime.checkpoint_every if world.phase == 1 else 0,
     )
     if world.is_attached and not has_spare_cores(world, trains_on_cpu):
-        settings = replace(settings, limits=replace(settings.limits, effort=SPARING))
+        least = LEAST_EFFORT * torch.get_num_threads() if trains_on_cpu else SPARING
+        limits = replace(settings.limits, effort=SPARING, least_effort=least)
+        settings = replace(settings, limits=limits)
     return CommunicatorSpec(
         me=world.me,
         topology=topology,

@@ -105,7 +105,9 @@ class SendBudget:
         """The minimum duration of a dense round under the current CPU budget."""
         workers = 1 + len(self._replica.live_peers)
         work_s = dense_work_s(self._replica.slots.values, workers, self._context.limits.costs)
-        return work_s / self._cpu_budget_fraction
+        if self._is_training_paused():
+            return work_s
+        return max(work_s / self._context.limits.effort, self._context.unhurried_s(work_s))
 
     def plan_dense(self, least_s: float, sparse_s: float) -> DenseRound | None:
         """Plan a dense round of at least `least_s`, unless a sparse one of `sparse_s` is better."""

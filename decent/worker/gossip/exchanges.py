@@ -215,12 +215,13 @@ class EdgeGossip:
         if piece in edge.stream.queue:
             edge.stream.queue.remove(piece)
         costs = context.limits.costs
+        size = model.z.size(piece)
         value_s = costs.send_s + costs.receive_s
+        least_s = context.unhurried_s(value_s * size, size / self.slots.values)
         if not isinstance(half.vector, DenseVector):
-            value_s = costs.scan_s + costs.sparse_s * 2 * half.vector.positions.size / model.z.size(
-                piece
-            )
-        work_s = (MESSAGE_S + value_s * model.z.size(piece)) / context.limits.effort
+            value_s = costs.scan_s + costs.sparse_s * 2 * half.vector.positions.size / size
+            least_s = 0.0
+        work_s = max(least_s, (MESSAGE_S + value_s * size) / context.limits.effort)
         self._free_s = max(self._free_s, context.now_s - work_s) + work_s
         context.stats.models_sent += half.payload.nbytes / self.slots.array[0].nbytes
         return True
