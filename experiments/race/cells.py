@@ -68,7 +68,7 @@ class Job(Frozen):
 
     name: str
     model: str
-    original: Original | None = None
+    original: Original
     length: int = 1
 
 
@@ -82,6 +82,8 @@ class Uplink(Frozen):
 
 HEADER_BYTES = 200
 """the free bytes of each packet of a scale model, because headers do not shrink with the model"""
+LEAST_MBPS = 0.2
+"""for each peer. Heartbeats do not shrink either, and would fill a slower emulated link"""
 
 
 class Cell(Frozen):
@@ -106,11 +108,6 @@ class Cell(Frozen):
         return self.model.step_s[str(self.machines)]
 
     @property
-    def is_duel(self) -> bool:
-        """Whether DDP with fp16 is the rival to beat here, and so makes complete runs too."""
-        return not self.job.original and self.machines == 2 and self.link.mbps >= 1000
-
-    @property
     def part_s(self) -> float:
         """The pace of one machine's part of a step."""
         return self.step_s / self.machines
@@ -119,16 +116,12 @@ class Cell(Frozen):
     def scale(self) -> float:
         """K: how many times more parameters per second the original trains."""
         original = self.job.original
-        if original is None:
-            return 1
         own = count_parameters(self.model) / self.step_s
         return round(original.parameters / original.step_s / own, 1)
 
     @property
     def emulated_link(self) -> Uplink:
         """The link that carries as many bits per parameter and step as the original's."""
-        if self.job.original is None:
-            return self.link
         round_trip_s = self.link.round_trip_s * self.step_s / self.job.original.step_s
         return Uplink(round(self.link.mbps / self.scale, 5), round(round_trip_s, 4), HEADER_BYTES)
 
@@ -146,14 +139,16 @@ class Settings(Frozen):
     models: dict[str, Model]
 
     def cells(self) -> list[Cell]:
-        """Return all cells, in the order of the tables."""
+        """Return the cells whose links can be emulated, in the order of the tables."""
         found = []
         for job in self.jobs:
             networks = list(product(self.machines, self.links))
             if job.length > 1:
                 networks = networks[:1]
             found += [Cell(job, self.models[job.model], *each) for each in networks]
-        return found
+        return [
+            each for each in found if each.emulated_link.mbps >= LEAST_MBPS * (each.machines - 1)
+        ]
 
 
 def count_parameters(model: Model) -> int:

@@ -23,8 +23,6 @@ from race.checkout import Checkout
 from race.ledger import Ledger, Result
 
 HERE = Path(__file__).resolve().parent
-LEAST_MBPS = 0.2
-"""for each peer. On a slower link, heartbeats alone would queue up, so decent limits itself"""
 POLL_S = 0.2
 START_S = 180
 """A run fails after this time plus twice that of one machine."""
@@ -60,15 +58,9 @@ class Entrant:
 
     def _run(self, cell: Cell, trial: Trial) -> Result:
         environment = self._environment(cell)
-        link = cell.emulated_link
-        settings = []
-        least_mbps = LEAST_MBPS * (cell.machines - 1)
-        if link.mbps < least_mbps:
-            settings = ["--set", f"exchange.bandwidth={link.mbps}Mbit"]
-            link = replace(link, mbps=least_mbps)
         with (
             TemporaryDirectory() as temporary,
-            uplinks.emulate(cell.machines, link) as bed,
+            uplinks.emulate(cell.machines, cell.emulated_link) as bed,
         ):
             home = Path(temporary)
             if self.logs:
@@ -80,15 +72,14 @@ class Entrant:
             for me in range(cell.machines):
                 with (home / f"{me}.log").open("w") as log:
                     options = {"env": environment | {"TMPDIR": temporary}, "cwd": home}
-                    command = _command(trial, settings)
+                    command = _command(trial)
                     workers.append(bed.start(me, command, stdout=log, stderr=log, **options))
             limit_s = START_S + 2 * trial.steps * trial.step_s
             result = _await_result(workers, home, limit_s, self.stopped)
             result["sent_bytes"] = uplinks.sent_bytes(bed.names[-1])
             result["cpu_percent"] = psutil.cpu_percent()
             result["commit"] = self.checkout.commit
-            if cell.job.original:
-                result["costs"] = self.costs()
+            result["costs"] = self.costs()
             psutil.wait_procs([psutil.Process(w.pid) for w in workers if w.poll() is None], END_S)
             with suppress(OSError):
                 result["sooner"] = json.loads((home / "run0/summary.json").read_text()).get(
@@ -97,24 +88,21 @@ class Entrant:
         return result
 
     def _environment(self, cell: Cell) -> dict[str, str]:
-        environment = os.environ | {
+        return os.environ | {
             "OMP_NUM_THREADS": "1",
             "DECENT_NO_DISCOVERY": "1",
             "DECENT_TOKEN": secrets.token_hex(16),
-            "PYTHONPATH": str(self.checkout.folder),
+            "PYTHONPATH": f"{self.checkout.folder}{os.pathsep}{HERE / 'startup'}",
+            "RACE_SCALE": str(cell.scale),
+            "RACE_COSTS": json.dumps(list(self.costs().values())),
         }
-        if cell.job.original:
-            environment["PYTHONPATH"] += os.pathsep + str(HERE / "startup")
-            environment["RACE_SCALE"] = str(cell.scale)
-            environment["RACE_COSTS"] = json.dumps(list(self.costs().values()))
-        return environment
 
 
-def _command(trial: Trial, settings: list[str]) -> list[str]:
+def _command(trial: Trial) -> list[str]:
     worker = [sys.executable, "-m", "decent", "worker", "--place", "{me}", "-n", "{n}"]
     options = ["--rendezvous", f"{{first}}:{uplinks.RENDEZVOUS_PORT}", "-o", "run{me}"]
     arguments = trial.width, trial.depth, trial.steps, trial.lr, trial.seed, trial.step_s
-    return [*worker, *options, *settings, str(HERE / "script.py"), *map(str, arguments)]
+    return [*worker, *options, str(HERE / "script.py"), *map(str, arguments)]
 
 
 def _await_result(

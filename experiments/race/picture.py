@@ -1,6 +1,6 @@
 """Draw the race: a panel for each job and number of machines, and a bar for each contender.
 
-It leaves out the slowest link, and cells in which decent had a faster link than its rivals.
+It leaves out the slowest link.
 """
 
 from __future__ import annotations
@@ -10,13 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from race.cells import NAMES
-from race.entrant import LEAST_MBPS
 from race.standings import SLOW_MBPS, Figures
 
 from decent.dev.reproduce import style
 
 TITLES = {
-    "large-gpt": "GPT, 10 million parameters",
     "resnet-50": "ResNet-50, scale model",
     "bert": "BERT, scale model",
     "lora": "LoRA, scale model",
@@ -46,7 +44,6 @@ def plot(figures: Figures, folder: Path) -> None:
         axes.set_ylim(0, 1.12 * max(machines, highest))
         axes.set_yticks(range(machines + 1), [f"{tick}×" for tick in range(machines + 1)])
         axes.set(xlabel="uplink, Mbit/s", ylabel=f"{machines} machines")
-        axes.label_outer()
         if machines == counts[0]:
             axes.set_title(TITLES[job], fontsize=10)
     handles = [Patch(color=COLOURS[name], label=label) for name, label in NAMES.items()]
@@ -58,9 +55,6 @@ def plot(figures: Figures, folder: Path) -> None:
 
 def _draw_bars(axes: Any, cells: list[Figures]) -> None:
     for position, cell in enumerate(cells):
-        if cell["mbps"] / cell["scale"] < LEAST_MBPS * (cell["machines"] - 1):
-            axes.text(position, 0.1, "no fair\ncomparison", ha="center", color=style.GREY, size=8)
-            continue
         for offset, name in enumerate(NAMES, start=-(len(NAMES) // 2)):
             x = position + offset * BAR_WIDTH
             if name not in cell:
