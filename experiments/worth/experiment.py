@@ -83,7 +83,8 @@ def _rows_of(
             if "table" not in group:
                 yield row(OVER_THE_LINK, limit, data_parallel_s(replace(limit, bits=bits)))
         for name in group["contenders"]:
-            run = replace(start, contender=name, bits=bits)
+            lr = group.get("first_lr", {}).get(name, start.lr)
+            run = replace(start, contender=name, bits=bits, lr=lr)
             yield row(name, run if name == "default" else runs.tuned(run))
 
 

@@ -1,0 +1,58 @@
+"""Decide which runs the comparison needs, and make those that are not stored."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from jobs.runs import MACHINES, METHODS, Job, Run, execute
+from msgspec.structs import replace
+from race.ledger import Ledger, Result
+from race.losses import descend
+
+from decent.dev.reproduce.provenance import describe_commit
+
+STORED = Path(__file__).resolve().parent / "results/runs.jsonl"
+KINDS = "alone", "tuning", "rival", "decent"
+PUBLISHED_OUTER_LR = 0.7
+
+
+@dataclass
+class Contest:
+    ledger: Ledger
+    tuning_seed: int
+
+    def alone(self, jobs: list[Job], seeds: list[int]) -> dict[Job, list[Result]]:
+        """Return each job's results on one machine. As many cores are busy as in the other runs."""
+        runs = [Run(job, "alone", seed) for seed in seeds for job in jobs]
+
+        def work_on(core: int) -> list[Result]:
+            return [self._result("alone", run, core) for run in runs[core::MACHINES]]
+
+        with ThreadPoolExecutor(MACHINES) as pool:
+            list(pool.map(work_on, range(MACHINES)))
+        return {job: [self._result("alone", run) for run in runs if run.job == job] for job in jobs}
+
+    def together(self, run: Run) -> Result:
+        """Return the result of a run on two machines. DiLoCo is tuned first."""
+        if run.contender == "diloco":
+            run = replace(run, outer_lr=self.tune_diloco(run.job))
+        return self._result("decent" if run.contender in METHODS else "rival", run)
+
+    def tune_diloco(self, job: Job) -> float:
+        """Return the outer learning rate with the lowest loss, on half of the job's data."""
+        half = replace(job, samples=job.samples // 2, held_out=job.held_out // 2)
+        run = Run(half, "diloco", self.tuning_seed)
+        return descend(
+            lambda lr: self._result("tuning", replace(run, outer_lr=lr))["loss"], PUBLISHED_OUTER_LR
+        )
+
+    def _result(self, kind: str, run: Run, first_core: int = 0) -> Result:
+        def measure() -> Result:
+            commit = {"commit": describe_commit()} if kind == "decent" else {}
+            with TemporaryDirectory() as home:
+                return execute(run, Path(home), first_core) | commit
+
+        return self.ledger.get(kind, run, measure)

@@ -1,0 +1,108 @@
+"""Time real jobs alone, with decent and with its rivals. This needs root."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import msgspec
+from jobs import standings
+from jobs.contest import KINDS, STORED, Contest
+from jobs.runs import RIVALS, Job, Run
+from jobs.standings import NAMES, Figures
+from race.cells import Frozen
+from race.ledger import Ledger
+
+from decent.dev.reproduce import Progress, style
+
+COLOURS = {"default": style.VERMILION, "gossip": style.ORANGE}
+LONGEST = 1.25
+"""Bars are cut off at this multiple of the time alone."""
+
+
+class Settings(Frozen):
+    """The settings in run.toml."""
+
+    keep: bool
+    links: list[int]
+    seeds: list[int]
+    tuning_seed: int
+    contenders: list[str]
+    jobs: dict[str, Job]
+    yardsticks: dict[str, Job]
+
+
+def measure(settings: dict[str, Any], progress: Progress) -> Figures:
+    from huggingface_hub import snapshot_download
+
+    plan = msgspec.convert(settings, Settings)
+    for job in (plan.jobs | plan.yardsticks).values():
+        snapshot_download(job.model, allow_patterns=["*.json", "*.txt", "model.safetensors"])
+    with TemporaryDirectory() as folder:
+        keeps = plan.keep and STORED.parent.exists()  # an installed wheel has no results
+        ledger = Ledger(STORED if keeps else Path(folder, STORED.name), KINDS)
+        return compare(plan, Contest(ledger, plan.tuning_seed), progress)
+
+
+def compare(plan: Settings, contest: Contest, progress: Progress) -> Figures:
+    progress("one machine", 0)
+    results_alone = contest.alone([*plan.jobs.values()], plan.seeds)
+    jobs = {}
+    for done, (name, job) in enumerate(plan.jobs.items(), start=1):
+        alone = standings.describe_alone(results_alone[job])
+        links: dict[str, Figures] = {str(mbps): {} for mbps in plan.links}
+        for contender in plan.contenders:
+            progress(f"{name}: {NAMES[contender]}", done / (len(plan.jobs) + 2))
+            for mbps in plan.links:
+                run = Run(job, contender, plan.seeds[0], mbps)
+                links[str(mbps)][contender] = _score(contest, run, alone, max(plan.links))
+        jobs[name] = {"alone": alone, "links": links}
+    yardsticks = {}
+    for name, job in plan.yardsticks.items():
+        progress(name, 1 - 1 / (len(plan.jobs) + 2))
+        result = contest.together(Run(job, "default"))
+        yardsticks[name] = {"loss": result["loss"], "accuracy": result["accuracy"]}
+    times = [each["default"]["time"] for job in jobs.values() for each in job["links"].values()]
+    return {
+        "table": standings.make_table(jobs),
+        "longest time": max(times),
+        "jobs": jobs,
+        "yardsticks": yardsticks,
+    }
+
+
+def _score(contest: Contest, run: Run, alone: Figures, fastest_mbps: int) -> Figures:
+    if run.contender in RIVALS and run.mbps < fastest_mbps:
+        result = contest.together(msgspec.structs.replace(run, mbps=fastest_mbps))
+        return standings.score_on_slower_link(run.contender, result, alone, fastest_mbps, run.mbps)
+    return standings.score(contest.together(run), alone)
+
+
+def plot(figures: Figures, folder: Path) -> None:
+    """Draw a panel for each job and link, and a bar for each contender."""
+    jobs = figures["jobs"]
+    links = [*next(iter(jobs.values()))["links"]]
+    figure, _ = style.panels(len(jobs), len(links), width=3.4, height=2.2)
+    cells = [(name, mbps) for mbps in links for name in jobs]
+    for axes, (name, mbps) in zip(figure.axes, cells, strict=True):
+        _draw_bars(axes, jobs[name]["alone"], jobs[name]["links"][mbps])
+        axes.set_title(f"{name}, {int(mbps):,} Mbit/s", fontsize=9)
+        axes.label_outer()
+    figure.suptitle(
+        "Time of the whole command on two machines, and held-out loss (lower is better)"
+    )
+    style.save(figure, folder / "jobs.svg")
+
+
+def _draw_bars(axes: Any, alone: Figures, scores: Figures) -> None:
+    rows = [("one machine", 1, "0.85", f"{min(alone['loss']):.2f} to {max(alone['loss']):.2f}")]
+    for name, each in scores.items():
+        rows.append((NAMES[name], each["time"], COLOURS.get(name, "0.7"), f"{each['loss']:.2f}"))
+    for label, time, colour, loss in rows:
+        bar = axes.barh(label, min(time, LONGEST), color=colour)
+        axes.bar_label(bar, [f"{time:.2f}" + (" →" if time > LONGEST else "")], padding=2, size=9)
+        axes.text(0.02, label, f"loss {loss}", va="center", size=8)
+    axes.set(xlim=(0, 1.22 * LONGEST), xticks=[0, 0.5, 1])
+    axes.invert_yaxis()
+    axes.grid(visible=False)

@@ -1,0 +1,100 @@
+"""Compare runs on two machines with those of one, and account for their seconds."""
+
+from __future__ import annotations
+
+from statistics import fmean, median
+from typing import Any, NamedTuple
+
+from jobs.runs import EPOCHS
+from race.ledger import Result
+
+Figures = dict[str, Any]
+NAMES = {
+    "default": "decent",
+    "gossip": "decent, gossip",
+    "fp16": "DDP, fp16",
+    "powersgd": "PowerSGD",
+    "diloco": "DiLoCo",
+}
+BACKWARD_SHARE = 2 / 3
+"""of a step, during which DDP can send"""
+
+
+class Account(NamedTuple):
+    """The seconds of a command. `start` includes the first step, and `end` follows the script."""
+
+    start: float
+    steps: float
+    evaluating_and_saving: float
+    end: float
+
+    @classmethod
+    def of(cls, result: Result) -> Account:
+        *steps_s, last_pause_s, end_s = result["laps_s"]
+        in_epoch = len(steps_s) // EPOCHS
+        pauses_s = sum(each - median(steps_s) for each in steps_s[in_epoch::in_epoch])
+        return cls(steps_s[0], sum(steps_s[1:]) - pauses_s, pauses_s + last_pause_s, end_s)
+
+    @property
+    def after_first_step(self) -> float:
+        return self.steps + self.evaluating_and_saving
+
+
+def describe_alone(results: list[Result]) -> Figures:
+    """Return the mean account of one machine, and each seed's figures."""
+    account = Account(*map(fmean, zip(*map(Account.of, results), strict=True)))
+    return {
+        "account": account._asdict(),
+        "seconds": [sum(each["laps_s"]) for each in results],
+        "loss": [each["loss"] for each in results],
+        "accuracy": [each["accuracy"] for each in results],
+    }
+
+
+def score(result: Result, alone: Figures) -> Figures:
+    """Return the figures of a run. The gain is counted as in decent's summary."""
+    account = Account.of(result)
+    reference = Account(**alone["account"])
+    sooner = result.get("sooner")
+    return {
+        "time": sum(account) / sum(reference),
+        "loss": result["loss"],
+        "accuracy": result["accuracy"],
+        "account": account._asdict(),
+        "gain": reference.after_first_step / account.after_first_step,
+        "reported gain": sooner["alone_s"] / sooner["took_s"] if sooner else None,
+    }
+
+
+def score_on_slower_link(
+    rival: str, result: Result, alone: Figures, fast_mbps: int, mbps: int
+) -> Figures:
+    """Calculate a rival's time from its run on a faster link. Its model would be the same."""
+    account = Account.of(result)
+    hidden_s = BACKWARD_SHARE * account.steps if rival == "fp16" else 0.0
+    fast_s, slow_s = (8e-6 * result["sent_bytes"] / each for each in (fast_mbps, mbps))
+    seconds = sum(account) + max(0.0, slow_s - max(fast_s, hidden_s))
+    return {
+        "time": seconds / fmean(alone["seconds"]),
+        "loss": result["loss"],
+        "accuracy": result["accuracy"],
+        "is calculated": True,
+    }
+
+
+def make_table(jobs: dict[str, Figures]) -> list[Figures]:
+    """Return a row for each job and link."""
+    rows = []
+    for name, job in jobs.items():
+        alone = job["alone"]
+        losses = f"{min(alone['loss']):.3f} to {max(alone['loss']):.3f}"
+        seconds = f"{min(alone['seconds']):.0f} to {max(alone['seconds']):.0f} s"
+        for mbps, scores in job["links"].items():
+            row = {"job": name, "Mbit/s": int(mbps), "alone": f"{seconds} ({losses})"}
+            rows.append(row | {NAMES[key]: _format_score(each) for key, each in scores.items()})
+    return rows
+
+
+def _format_score(figures: Figures) -> str:
+    mark = "†" if figures.get("is calculated") else ""
+    return f"**{figures['time']:.2f}**{mark} ({figures['loss']:.3f})"
