@@ -62,12 +62,7 @@ class ScriptModel:
             modules += found
         self.references = [*map(ref, modules)]
         """weak, because the script may delete its model to free the memory"""
-        self._main = {
-            id(each)
-            for module in modules
-            for each in module.modules()
-            if 2 * len(self._learnable_ids_in(each)) >= len(self._learnable_ids_in(module))
-        }
+        self._main = {id(each) for module in modules for each in self._large_parts_of(module)}
         copies: dict[int, Any] = {}
         outlines = [self._copy_sharing_tensors(each, copies) for each in modules]
         if loose:
@@ -83,6 +78,10 @@ class ScriptModel:
 
     def _learnable_ids_in(self, module: nn.Module) -> set[int]:
         return self._ids & {id(each) for each in module.parameters()}
+
+    def _large_parts_of(self, module: nn.Module) -> list[nn.Module]:
+        half = len(self._learnable_ids_in(module)) / 2
+        return [each for each in module.modules() if len(self._learnable_ids_in(each)) >= half]
 
     def is_most_of_model(self, module: nn.Module) -> bool:
         """Return whether `module` is a trained model, or a submodule that makes up most of one."""
