@@ -28,6 +28,7 @@ trainer = transformers.Trainer(
         save_strategy="epoch",
         seed=options.seed,
         use_cpu=True,
+        average_tokens_across_devices=False,  # which doubles a classifier's loss under DDP
         report_to="none",
     ),
     train_dataset=tokenize("train", options.samples),

@@ -27,6 +27,7 @@ trainer = SFTTrainer(
         use_cpu=True,
         bf16=False,
         gradient_checkpointing=False,
+        average_tokens_across_devices=False,  # or DiLoCo's ranks would meet in every step
         report_to="none",
     ),
     train_dataset=texts("train", options.samples),

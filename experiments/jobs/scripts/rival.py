@@ -47,6 +47,18 @@ class DiLoCo:
             parameter.copy_(part.view_as(parameter))
 
 
+def keep_training_metrics_local() -> None:
+    """Stop TRL from gathering metrics in every step, which would make DiLoCo's ranks wait."""
+    from accelerate import Accelerator
+
+    gather = Accelerator.gather_for_metrics
+
+    def gather_in_evaluation(accelerator: Accelerator, values: Any, **options: Any) -> Any:
+        return values if torch.is_grad_enabled() else gather(accelerator, values, **options)
+
+    Accelerator.gather_for_metrics = gather_in_evaluation
+
+
 def main() -> None:
     _, method, period, lr, *sys.argv = sys.argv
     original = DistributedDataParallel.__init__
@@ -67,6 +79,7 @@ def main() -> None:
             wrapper.register_comm_hook(state, powerSGD_hook)
         else:
             wrapper.require_backward_grad_sync = False
+            keep_training_metrics_local()
             register_optimizer_step_post_hook(DiLoCo(model, int(period), float(lr)).after_step)
 
     DistributedDataParallel.__init__ = initialise
