@@ -450,7 +450,8 @@ class Worker:
             self.parcels.receive(packet)
         elif isinstance(message, m.Memo):
             assert packet.payload is not None
-            self.memos.receive(message, packet.payload.tobytes())
+            if self.run_progress.training.part is not None:  # only an unchanged script takes them
+                self.memos.receive(message, packet.payload.tobytes())
         elif isinstance(message, m.Gone):
             self.membership.on_end(peer.id, message.reason)
         elif isinstance(self.means, ContinuousMeans):

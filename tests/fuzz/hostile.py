@@ -84,7 +84,7 @@ class Liar:
                 return self.random.choice([0.0, 1.0, -1e300, 1e300])
             case "answer":
                 return self.random.random() < 0.5
-            case "cut" | "steps" | "label" | "rest":
+            case "cut" | "steps" | "label" | "rest" | "name":
                 return self.random.choice([0, 0, 0, 1, *HUGE])
             case "of":
                 return self.dead()

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from decent.runtime.attached.evaluation import Batch, DividedEvaluation
@@ -53,16 +54,7 @@ class TrainerEvaluations:
         if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
             return False
         methods = trainer.evaluation_loop, trainer.prediction_step, trainer.compute_loss
-        code = [
-            each
-            for module in trainer.model.modules()
-            # torch has no public list of hooks
-            for each in (
-                type(module),
-                *module._forward_hooks.values(),
-                *module._forward_pre_hooks.values(),
-            )
-        ]
+        code = [each for module in trainer.model.modules() for each in _class_and_hooks(module)]
         return (
             len(loader) > 1
             and self._script.saved_in_evaluations_s > -MOST_LOST_S
@@ -76,7 +68,7 @@ class TrainerEvaluations:
         """Compute this worker's part. Return None if the workers do not divide their work."""
         trainer = self._trainer
         training = self._script.connected_training
-        if training is None or training.part_of_evaluation is None:
+        if training is None or (part := training.part_of_evaluation) is None:
             return None
         trainer.model.eval()  # as the Trainer does next; this loads the workers' common model
         if hasattr(trainer.optimizer, "eval"):
@@ -94,7 +86,7 @@ class TrainerEvaluations:
 
         with self._script.ignoring_steps():
             evaluation = training.begin_evaluation(label)
-            evaluation.compute_part(loader, training.part_of_evaluation, compute)
+            evaluation.compute_part(loader, part, compute)
         here().report({"doing": ""})
         return evaluation
 
@@ -133,6 +125,11 @@ def _trl_metrics(trainer: Any) -> defaultdict[str, list[float]] | None:
     metrics = getattr(trainer, "_metrics", None)
     found = metrics.get("eval") if isinstance(metrics, dict) else None
     return found if isinstance(found, defaultdict) else None
+
+
+def _class_and_hooks(module: nn.Module) -> list[object]:
+    # torch has no public list of hooks.
+    return [type(module), *module._forward_hooks.values(), *module._forward_pre_hooks.values()]
 
 
 def _module_of(code: object) -> str:

@@ -8,6 +8,7 @@ It is sent only to peers that have announced the same model and first batch.
 
 from __future__ import annotations
 
+import hashlib
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -17,7 +18,6 @@ from typing import Any
 
 import msgspec
 import safetensors.torch
-import xxhash
 from safetensors import SafetensorError
 from torch import Tensor
 
@@ -123,8 +123,8 @@ class DividedEvaluation:
             self._sent[peer] = len(self._own)
 
     def _name(self, position: int, batch: Batch) -> int:
-        digest = batch_digest(batch, at_most=2**62)
-        return xxhash.xxh3_64_intdigest(f"{self._prefix} {position} {digest}".encode())
+        text = f"{self._prefix} {position} {batch_digest(batch, at_most=2**62)}"
+        return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest())
 
     def _decode(self, content: bytes | memoryview) -> Any:
         def decode_extension(kind: int, data: memoryview) -> Any:
