@@ -156,6 +156,6 @@ def describe_unequal_ends(workers: Mapping[int, PeerProgress]) -> str:
         return ""
     return (
         f"the script ended after {first} steps at worker {earlier}, but worker {later} made "
-        f"{last}, so they may have saved different models. The merged one is in the run folder. "
+        "more, so they may have saved different models. The merged one is in the run folder. "
         "Give all machines the same settings, and let early stopping watch a validation loss"
     )
