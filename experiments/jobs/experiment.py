@@ -25,10 +25,9 @@ class Settings(Frozen):
     """The settings in run.toml."""
 
     keep: bool
-    links: list[int]
     seeds: list[int]
     tuning_seed: int
-    contenders: list[str]
+    contenders: dict[str, list[str]]
     jobs: dict[str, Job]
     yardsticks: dict[str, Job]
 
@@ -48,15 +47,16 @@ def measure(settings: dict[str, Any], progress: Progress) -> Figures:
 def compare(plan: Settings, contest: Contest, progress: Progress) -> Figures:
     progress("one machine", 0)
     results_alone = contest.alone([*plan.jobs.values()], plan.seeds)
+    fastest_mbps = max(map(int, plan.contenders))
     jobs = {}
     for done, (name, job) in enumerate(plan.jobs.items(), start=1):
         alone = standings.describe_alone(results_alone[job])
-        links: dict[str, Figures] = {str(mbps): {} for mbps in plan.links}
-        for contender in plan.contenders:
-            progress(f"{name}: {NAMES[contender]}", done / (len(plan.jobs) + 2))
-            for mbps in plan.links:
-                run = Run(job, contender, plan.seeds[0], mbps)
-                links[str(mbps)][contender] = _score(contest, run, alone, max(plan.links))
+        links: dict[str, Figures] = {mbps: {} for mbps in plan.contenders}
+        for mbps, contenders in plan.contenders.items():
+            for contender in contenders:
+                progress(f"{name}: {NAMES[contender]}, {mbps} Mbit/s", done / (len(plan.jobs) + 2))
+                run = Run(job, contender, plan.seeds[0], int(mbps))
+                links[mbps][contender] = _score(contest, run, alone, fastest_mbps)
         jobs[name] = {"alone": alone, "links": links}
     yardsticks = {}
     for name, job in plan.yardsticks.items():

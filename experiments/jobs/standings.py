@@ -91,7 +91,9 @@ def make_table(jobs: dict[str, Figures]) -> list[Figures]:
         seconds = f"{min(alone['seconds']):.0f} to {max(alone['seconds']):.0f} s"
         for mbps, scores in job["links"].items():
             row = {"job": name, "Mbit/s": int(mbps), "alone": f"{seconds} ({losses})"}
-            rows.append(row | {NAMES[key]: _format_score(each) for key, each in scores.items()})
+            for key, heading in NAMES.items():
+                row[heading] = _format_score(scores[key]) if key in scores else None
+            rows.append(row)
     return rows
 
 
