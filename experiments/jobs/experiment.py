@@ -63,7 +63,7 @@ def compare(plan: Settings, contest: Contest, progress: Progress) -> Figures:
         progress(name, 1 - 1 / (len(plan.jobs) + 2))
         result = contest.together(Run(job, "default"))
         yardsticks[name] = {"loss": result["loss"], "accuracy": result["accuracy"]}
-    times = [each["default"]["time"] for job in jobs.values() for each in job["links"].values()]
+    times = [job["links"][str(fastest_mbps)]["default"]["time"] for job in jobs.values()]
     return {
         "table": standings.make_table(jobs),
         "longest time": max(times),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from heapq import nlargest
 from statistics import fmean, median
 from typing import Any, NamedTuple
 
@@ -30,10 +31,9 @@ class Account(NamedTuple):
 
     @classmethod
     def of(cls, result: Result) -> Account:
-        *steps_s, last_pause_s, end_s = result["laps_s"]
-        in_epoch = len(steps_s) // EPOCHS
-        pauses_s = sum(each - median(steps_s) for each in steps_s[in_epoch::in_epoch])
-        return cls(steps_s[0], sum(steps_s[1:]) - pauses_s, pauses_s + last_pause_s, end_s)
+        start_s, *steps_s, last_pause_s, end_s = result["laps_s"]
+        pauses_s = sum(each - median(steps_s) for each in nlargest(EPOCHS - 1, steps_s))
+        return cls(start_s, sum(steps_s) - pauses_s, pauses_s + last_pause_s, end_s)
 
     @property
     def after_first_step(self) -> float:
