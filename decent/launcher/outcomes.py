@@ -35,6 +35,8 @@ def outcome_of_all_machines(
     own = {result["id"]: result for result in outcome["results"]}
     mirror.stop()
     results = _published_results(out, workers, outcome["merged_among"])
+    for me in own.keys() & results.keys():
+        _add_late_findings(results[me], own[me])
     ordered = [result for _, result in sorted((own | results).items())]
     merged = combine_results(ordered, out)["merged_among"]
 
@@ -64,6 +66,14 @@ def outcome_of_all_machines(
         "notices": notices,
         "machines": [msgspec.to_builtins(each.as_machine()) for each in machines],
     }
+
+
+def _add_late_findings(published: WorkerResult, own: WorkerResult) -> None:
+    """Add what a worker has reported when its script ended, which was after it had published."""
+    if "sooner" in own:
+        published["sooner"] = own["sooner"]
+    if "changed_after_merge" in own:
+        published["changed_after_merge"] = own["changed_after_merge"]
 
 
 def complete_results(own: Sequence[WorkerResult], out: Path) -> list[int]:
