@@ -26,7 +26,6 @@ from decent.launcher.machine.own import OwnMachine
 from decent.launcher.machine.roster import FEW_MACHINES, Roster
 from decent.launcher.other_versions import Files
 from decent.launcher.servers import (
-    SYNC_S,
     MachineMessage,
     Place,
     RendezvousConnections,
@@ -148,7 +147,7 @@ class RunFolderMirror:
     # what this machine sends
 
     def _sync_loop(self) -> None:
-        while not self._closing.wait(SYNC_S):
+        while not self._closing.wait(self.servers.sync_s):
             self.publish_or_warn()
             self._connect_to_peer_servers()
 
@@ -183,15 +182,17 @@ class RunFolderMirror:
             before_us = [each for each in present if each.workers and each.workers < member.workers]
             reported = gone if len(before_us) < REPORTERS else []
             content = member.run, files, [(each.id, each.version) for each in reported]
-            if content != self._sent:
+            has_new_files = content != self._sent
+            if has_new_files:
                 self._sent = content
                 self.servers.files = MachineMessage(self.own.describe(), files, gone)
             sent = self.servers.status
-            is_news = (
-                sent is None
-                or sent.changing_files != changing
-                or _urgent_status_fields(sent.sender) != _urgent_status_fields(member)
+            is_urgent = sent is None or _urgent_status_fields(sent.sender) != _urgent_status_fields(
+                member
             )
+            if (has_new_files or is_urgent) and not all_train and len(present) < FEW_MACHINES:
+                self.servers.hurry()  # the start and the end each take several round trips
+            is_news = is_urgent or (sent is not None and sent.changing_files != changing)
             if now or is_news or time.perf_counter() >= self._status_s + self.roster.status_s:
                 self._status_s = time.perf_counter()
                 self.servers.status = MachineMessage(self.own.describe(), changing_files=changing)

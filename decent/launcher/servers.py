@@ -49,6 +49,9 @@ Place = tuple[str, int]
 """a host and a port"""
 SYNC_S = 0.25
 """the time between two requests to the first server that answers"""
+QUICK_SYNC_S = 0.04
+HURRY_S = 2.0
+"""For this time after `hurry`, QUICK_SYNC_S replaces SYNC_S."""
 BACKUP_S = 1.0
 """the time between two requests to each other server"""
 MOST_SERVERS = 5
@@ -155,6 +158,16 @@ class RendezvousConnections:
         self._told = RecentVersions(TOLD_S)
         self._closing = threading.Event()
         self._lock = threading.Lock()
+        self._hurries_until_s = 0.0
+
+    @property
+    def sync_s(self) -> float:
+        """The present time between two requests to the first server."""
+        return QUICK_SYNC_S if time.perf_counter() < self._hurries_until_s else SYNC_S
+
+    def hurry(self) -> None:
+        """Sync more often for a moment, because this machine is likely to await a reply."""
+        self._hurries_until_s = time.perf_counter() + HURRY_S
 
     @property
     def active_links(self) -> list[ServerConnection]:
@@ -205,7 +218,7 @@ class RendezvousConnections:
             return SYNC_S
         if (link.answers or accepts_connections(link.place)) and self.exchange(link):
             link.failures = 0
-            return SYNC_S if link in self.active_links[:1] else BACKUP_S
+            return self.sync_s if link in self.active_links[:1] else BACKUP_S
         link.failures += 1
         return SEARCH_S if link.server or link.failures < ATTEMPTS else LONG_SEARCH_S
 

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from decent.files.machines import MembershipRecord, ParticipationSpan
 from decent.launcher import short_status
 from decent.launcher.machine.roster import MISSED
+from decent.launcher.servers import HURRY_S
 from decent.transport.rendezvous_server import Request, Response
 from decent.transport.sealing import seal_short, unseal_short
 from decent.transport.versions import Version
@@ -56,6 +57,22 @@ def test_a_small_run_hears_news_at_once() -> None:
         for host in network.hosts:
             host.state = "merging"
             assert network.seconds_until_seen(host, "merging") < 0.8
+
+
+def test_machines_hurry_only_for_a_moment_after_their_own_news() -> None:
+    with training(2) as network:
+        network.pass_time(HURRY_S)
+        usual_mbps = network.busiest_mbps(4)
+        for host in network.hosts:
+            host.state = "merging"
+        network.pass_time(0.6)
+        last = network.hosts[-1]
+        last.folder.worker(1).ready.write_text("{}")
+        last.mirror.publish()
+        network.pass_time(0.11)
+        assert network.hosts[0].folder.worker(1).ready.exists()
+        network.pass_time(HURRY_S)
+        assert network.busiest_mbps(4) < 1.2 * usual_mbps
 
 
 def test_checkpoints_and_departures_do_not_make_all_send_their_files_again() -> None:

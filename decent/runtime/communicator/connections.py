@@ -30,6 +30,9 @@ from decent.worker.peers.peer import Peer
 
 CHECK_S = 0.5
 """between two calls of `Connections.check` that do something"""
+EAGER_S = 3.0
+FEW_PEERS = 4
+"""For this time after its start, a worker with so few peers greets missing ones in every call."""
 REPEATS = 6
 """after so many payloads in vain, some 20 s, another connection is tried, even if signs of life
 arrive"""
@@ -88,6 +91,7 @@ class Connections:
         self._relayed: set[int] = set()  # peers that were last heard through a relay
         self._busy_s: dict[int, float] = defaultdict(float)  # excused of a peer's present silence
         self._checked_s = 0.0
+        self._eager_until_s = 0.0
         self._findings: list[ConnectionEvent] = []
 
     def close(self) -> None:
@@ -100,7 +104,9 @@ class Connections:
         Peers that never connected are given up if their supervisor says that they will not come.
         """
         passed_s = now_s - self._checked_s
-        if passed_s < CHECK_S:
+        self._eager_until_s = self._eager_until_s or now_s + EAGER_S
+        is_eager = now_s < self._eager_until_s and len(worker.peers) <= FEW_PEERS
+        if passed_s < CHECK_S and not is_eager:
             return []
         self._checked_s = now_s
         self._findings = []
@@ -108,7 +114,8 @@ class Connections:
         for peer in worker.peers.values():
             if self._give_up_if_gone(worker, peer):
                 continue
-            if self._search_if_silent(worker, peer, now_s, passed_s):
+            lacks_greeting = is_eager and peer.state != "dead" and not peer.is_handshake_complete
+            if self._search_if_silent(worker, peer, now_s, passed_s) or lacks_greeting:
                 self._findings.append(ConnectionEvent(peer.id, "connected"))
         for peer in worker.reductions.tree_neighbours.values():
             self._search_if_silent(worker, peer, now_s, passed_s)

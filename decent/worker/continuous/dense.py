@@ -14,6 +14,7 @@ handle neighbouring values alike. A code's first bit means "negative", and its s
 from __future__ import annotations
 
 import copy
+import gc
 import math
 from functools import cache, cached_property
 from types import ModuleType
@@ -50,6 +51,8 @@ def payload_bytes(size: int, bits: int) -> int:
 @cache
 def loops() -> ModuleType:
     """Return the module with the compiled loops, which is slow to load."""
+    was_collecting = gc.isenabled()
+    gc.disable()  # searching a script's objects again and again would nearly double the time
     try:
         from decent.worker import kernels
     except ImportError as error:  # as after an upgrade of numpy alone
@@ -57,6 +60,9 @@ def loops() -> ModuleType:
             f"decent needs numba for a model of this size, and cannot load it: {error}",
             remedy="run pip install --upgrade numba",
         ) from None
+    finally:
+        if was_collecting:
+            gc.enable()
     return kernels
 
 
