@@ -67,6 +67,8 @@ class SpeedupEstimate(TypedDict):
 
     took_s: float
     alone_s: float
+    start_s: NotRequired[float]
+    """the run's time until the first step; missing after a resume or an earlier training"""
 
 
 class PartLimits(TypedDict, total=False):

@@ -143,7 +143,8 @@ def describe_gain(summary: Summary) -> str:
     """Describe the speed-up; empty if it was not measured."""
     all_machines = machines.machines_of(summary)
     here = sum(len(each.workers) for each in all_machines if each.here)
-    return sooner.describe_speedup(summary.get("sooner"), here or len(known_workers(summary)))
+    workers = here or len(known_workers(summary))
+    return sooner.describe_speedup(summary.get("sooner"), workers, summary["wall_s"])
 
 
 def _with_printable_texts(value: Any) -> Any:

@@ -36,7 +36,16 @@ def first_speedup_estimate(records: Iterable[Status | WorkerResult]) -> SpeedupE
     return min(found, key=lambda each: each["alone_s"] / each["took_s"], default=None)
 
 
-def describe_speedup(sooner: SpeedupEstimate | None, workers_here: int) -> str:
+def speedup_with_start(sooner: SpeedupEstimate, wall_s: float | None) -> float | None:
+    """Return the speed-up of a whole run that took `wall_s`; None if its start is not known."""
+    if not wall_s or "start_s" not in sooner:
+        return None
+    return (sooner["start_s"] + sooner["alone_s"]) / wall_s
+
+
+def describe_speedup(
+    sooner: SpeedupEstimate | None, workers_here: int, wall_s: float | None = None
+) -> str:
     """Describe the speed-up over training alone in a sentence; empty if it was not measured."""
     if sooner is None or not sooner["took_s"]:
         return ""
@@ -44,6 +53,9 @@ def describe_speedup(sooner: SpeedupEstimate | None, workers_here: int) -> str:
     speed = sooner["alone_s"] / sooner["took_s"]
     if speed < WORTH:
         return f"no gain: {speed:.2f} times the speed of {alone}"
+    whole = speedup_with_start(sooner, wall_s)
+    if whole is not None and speed > WORTH * whole:
+        return f"{speed:.2f} times as fast as {alone}; {whole:.2f} times with the start"
     saved = format_duration(sooner["alone_s"] - sooner["took_s"])
     return f"{speed:.2f} times as fast as {alone}, {saved} saved"
 

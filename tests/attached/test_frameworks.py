@@ -195,3 +195,25 @@ def test_keras_with_an_optimizer_of_its_own(project: Project) -> None:
     both.check_same_job(2)
     both.check_divided(2)
     assert len({*both.together.noted("loss")}) == 1
+
+
+EVALUATES_EACH_EPOCH = """
+import torch, transformers as hf
+
+class Model(torch.nn.Linear):
+    def forward(self, x, labels):
+        if self.training and trainer.state.epoch >= 1:
+            print("SIZE", len(x))
+        return {"loss": (super().forward(x)[:, 0] - labels).square().mean()}
+
+torch.manual_seed(0)
+data = [{"x": each, "labels": each.sum()} for each in torch.randn(16, 4)]
+options = dict(num_train_epochs=2, eval_strategy="epoch", save_strategy="no", report_to="none")
+trainer = hf.Trainer(Model(4, 1), hf.TrainingArguments("out", **options), None, data, data)
+trainer.train()
+"""
+
+
+def test_a_trainer_divides_the_first_batches_after_an_evaluation(project: Project) -> None:
+    log = project.launch(EVALUATES_EACH_EPOCH, 2).log(0)
+    assert (log.count("SIZE 4"), log.count("SIZE 8")) == (2, 0)

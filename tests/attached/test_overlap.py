@@ -9,7 +9,9 @@ from typing import Any
 import pytest
 import torch
 from real.runs import Project
+from real.test_hosts import run_of, start_host
 
+from decent.launcher.rendezvous import RendezvousAddress
 from decent.runtime.attached import overlap
 from decent.worker.parts.chooser import PartChooser, TimedStep
 from decent.worker.parts.slices import Grid
@@ -166,7 +168,7 @@ import time, torch
 from decent.worker.parts.speedup import Speedup
 
 # Whether the steps give an estimate depends on the load. Here they have saved 100 s.
-Speedup.estimate = lambda self, now_s: (now_s - self._began_s, now_s - self._began_s + 100)
+Speedup.estimate = lambda self, now_s, _: (now_s - self._began_s, now_s - self._began_s + 100)
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
 began_s = None
@@ -183,9 +185,19 @@ print("TOOK", time.perf_counter() - began_s)
 
 
 @pytest.mark.real
-def test_the_gain_counts_the_time_after_the_last_step(project: Project) -> None:
-    run = project.launch(TESTS_AT_THE_END, 2)
-    took_s = min(float(re.findall(r"TOOK (\S+)", run.log(me))[0]) for me in (0, 1))
+@pytest.mark.parametrize("hosts", [1, 2])
+def test_the_gain_counts_the_time_after_the_last_step(
+    project: Project, place: RendezvousAddress, hosts: int
+) -> None:
+    if hosts == 1:
+        run = project.launch(TESTS_AT_THE_END, 2)
+    else:
+        project.write(TESTS_AT_THE_END)
+        for command in [start_host(project, place, me, str(me), "-n", "2") for me in (0, 1)]:
+            project.check_exit(command, 0)
+        run = run_of(project, 0)
+    took_s = min(float(re.findall(r"TOOK (\S+)", run.log(me))[0]) for me in range(2 // hosts))
     times = run.summary["sooner"]
     assert times["took_s"] >= took_s - 0.01
     assert 50 < times["alone_s"] - times["took_s"] < 100.01  # less the merge
+    assert 0.5 <= times["start_s"] < run.summary["wall_s"] - times["took_s"]

@@ -15,7 +15,16 @@ from decent.worker.wire import frames
 
 from . import schemas
 
-WIRE = {11: 998386, 12: 658339, 13: 47797, 14: 47797, 15: 170258, 16: 283805, 17: 443967}
+WIRE = {
+    11: 998386,
+    12: 658339,
+    13: 47797,
+    14: 47797,
+    15: 170258,
+    16: 283805,
+    17: 443967,
+    18: 835814,
+}
 """the digits of the messages of workers, by `frames.VERSION`. Add entries, and change none"""
 
 

@@ -111,7 +111,12 @@ class _StepCallback(callbacks.EvaluationRecorder):
         self._script.expect_new_training(framework)
 
     def get_batches(self, original: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-        batches, items = original(*arguments, **options)
+        loaders = self._script.loaders
+        loaders.is_fetching_for_step = True  # after an evaluation, the model is still in that mode
+        try:
+            batches, items = original(*arguments, **options)
+        finally:
+            loaders.is_fetching_for_step = False
         self._count = len(batches)
         self._number = 0
         return batches, items

@@ -131,7 +131,7 @@ def _single_run_sections(run: ReportedRun, first_plots: Sequence[Plot]) -> Itera
     yield markup.html_paragraph(headline(summary))
     yield markup.html_paragraph(describe_duration(summary), "dim")
     here = sum(len(each.workers) for each in run.machines if each.here) or len(run.workers)
-    speed = sooner.describe_speedup(summary.get("sooner"), here)
+    speed = sooner.describe_speedup(summary.get("sooner"), here, summary["wall_s"])
     if speed:
         yield markup.html_paragraph(f"{speed[:1].upper()}{speed[1:]}.", "bold")
     yield machines.machines_section(run)

@@ -66,6 +66,13 @@ class StepAgreement:
         self._heard: dict[int, int] = {}  # each peer's latest step
         self._waiting = defaultdict[int, deque[StepFacts]](lambda: deque(maxlen=REMEMBERED))
         self._wrong_since: dict[int, int] = {}  # the first step of a peer's run of wrong batches
+        self._widest: dict[int, int] = {}  # of all parts that were compared, by step
+
+    @property
+    def padding(self) -> float:
+        """How many times as wide as this worker's parts the recent whole batches would be."""
+        own = sum(self._own[step].width for step in self._widest)
+        return sum(self._widest.values()) / own if own else 1.0
 
     def record(self, facts: StepFacts) -> None:
         """Remember a step of this worker."""
@@ -73,7 +80,9 @@ class StepAgreement:
         self.latest = facts
         self._own[facts.step] = facts
         if len(self._own) > REMEMBERED:
-            del self._own[next(iter(self._own))]
+            oldest = next(iter(self._own))
+            del self._own[oldest]
+            self._widest.pop(oldest, None)
 
     def compare(self, peers: Mapping[int, PeerProgress], is_whole: bool, ahead: int) -> list[str]:
         """Return the differences in steps that both this worker and a peer have made by now.
@@ -98,6 +107,8 @@ class StepAgreement:
                     found += self._compare_numbers(ours, theirs)
                     if not is_whole:
                         found += self._compare_rates(ours, theirs, follows=worker == first)
+                        widest = self._widest.get(ours.step, ours.width)
+                        self._widest[ours.step] = max(widest, theirs.width)
         return found
 
     def _compare_batches(

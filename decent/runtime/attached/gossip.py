@@ -80,6 +80,10 @@ class AttachedGossip(Gossip):
         )
         return is_allowed and all(lr_scaling_power(each) == 1 for each in self._state.optimizers)
 
+    def communicator_cpu_s(self) -> float:
+        """Return the processor time that the communicator has used; 0 without one."""
+        return 0.0 if self.peer_session is None else self.peer_session.communicator_cpu_s
+
     # checkpoints
 
     @property

@@ -2,7 +2,7 @@
 
 A pass over a loader *trains* once an optimizer has stepped after one of its batches. Until then its
 batches are whole. A later pass trains from its start, if the model is in a mode in which an earlier
-one began that trained. All other passes stay whole.
+one began that trained, or if a framework says so. All other passes stay whole.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from decent.runtime.attached.samplers import (
     reorder_for_worker,
     repeats_every_sample,
     rotate_batches,
+    width_of,
 )
 from decent.worker.parts.slices import WHOLE, BatchSlice
 
@@ -78,6 +79,8 @@ class Cut(NamedTuple):
     is_usual: bool = True
     digest: int = 0
     """of the whole batch's indices; 0 for a stream"""
+    width: int = 1
+    """the values in each sample of the part, after padding"""
 
 
 @dataclass(eq=False)
@@ -146,6 +149,8 @@ class LoaderTracker:
         """for each batch size before the first step, the number of its latest pass"""
         self.fitting: tuple[int, BatchSlice] | None = None
         """if whole batches do not fit in memory: that number, and the slice that does"""
+        self.is_fetching_for_step = False
+        """true while a framework fetches the batches of its next step"""
         self._loss = loss
         self._starting = set[int]()  # the ids of loaders whose iterator is being created
         self._fitted = set[object]()  # the kinds of loaders that get this slice
@@ -308,7 +313,8 @@ class LoaderPass:
         self.ordinal = loaders.begun
         self.began_at = loaders.step
         self._mode = steps.mode if steps else None
-        self.trains = self._mode in source.modes and torch.is_grad_enabled()
+        is_announced = loaders.is_fetching_for_step and bool(source.modes)
+        self.trains = (is_announced or self._mode in source.modes) and torch.is_grad_enabled()
         self.unused = 0
         """batches since the latest step"""
         self.is_open = True
@@ -465,6 +471,8 @@ class LoaderPass:
             self._start_s += self._loaders.first_batch_s
             if steps is None:
                 loaders.tried[source.size] = self.ordinal
+        if cut := self._cuts.get(self._given):
+            self._cuts[self._given] = cut._replace(width=width_of(batch, cut.size) or 1)
         self._cuts.pop(self._given - REMEMBERED, None)
         self._given += 1
         self.unused += torch.is_grad_enabled()

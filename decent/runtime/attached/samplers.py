@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import zlib
+from collections import UserDict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import chain, groupby, islice
@@ -15,6 +17,8 @@ from decent.worker.parts.slices import WHOLE, BatchSlice
 
 DIGESTED = 8
 """indices of a batch on which its digest depends"""
+MOST_FIELDS = 16
+"""of a batch that count for its width; a long list would take time in every step"""
 
 
 class SamplerProxy:
@@ -97,6 +101,17 @@ def digest_of_indices(batch: Any) -> int:
     except TypeError:
         return 0
     return 1 + zlib.crc32(str(numbers).encode())
+
+
+def width_of(batch: object, samples: int, depth: int = 2) -> int:
+    """Return the values per sample in those tensors of `batch` that have a row for each sample."""
+    if isinstance(batch, torch.Tensor):
+        has_rows = not batch.is_nested and batch.shape[:1] == (samples,)
+        return math.prod(batch.shape[1:]) if has_rows else 0
+    if not (depth and isinstance(batch, dict | UserDict | list | tuple)):
+        return 0
+    fields = batch if isinstance(batch, list | tuple) else batch.values()
+    return sum(width_of(each, samples, depth - 1) for each in islice(fields, MOST_FIELDS))
 
 
 def repeats_every_sample(batch: Any) -> bool:

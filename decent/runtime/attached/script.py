@@ -24,7 +24,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from decent.errors import DecentError
-from decent.files.records import PartLimits
+from decent.files.records import PartLimits, SpeedupEstimate
 from decent.files.run_folder import RunFolder
 from decent.files.script_logs import ResumedLogs
 from decent.files.worker_log import say
@@ -78,6 +78,7 @@ class ScriptObserver:
             self._logs = ResumedLogs(RunFolder(world.folder).worker(world.me))
         self._merged_values: SampledValues | None = None  # of the latest training
         self._gain: Gain | None = None  # likewise
+        self._start_s: float | None = None  # see `SpeedupEstimate`
         self._pid = os.getpid()
         self._learnable = WeakKeyDictionary[Optimizer, set[int]]()  # when they were created
         self._further = WeakKeyDictionary[Optimizer, int]()  # steps of those outside the training
@@ -164,6 +165,8 @@ class ScriptObserver:
         """Start distributed training with all optimizers that the script currently uses."""
         world = here()
         is_first = self._thread is None
+        is_new_run = is_first and world.span is None and not (world.rejoins or world.limits)
+        self._start_s = time.perf_counter() - world.origin_s if is_new_run else None
         is_in_pass = self.current_training is not None and not self.loaders.has_begun_pass
         goes_on = stepping in self._past or (is_in_pass and self.loaders.is_in_pass)
         if self.training is not None:
@@ -570,7 +573,10 @@ class ScriptObserver:
         if gain is not None:
             took_s = round(time.perf_counter() - gain.began_s, 2)
             alone_s = round(took_s + gain.saved_s + self.saved_in_evaluations_s, 2)
-            here().report({"sooner": {"took_s": took_s, "alone_s": alone_s}})
+            sooner: SpeedupEstimate = {"took_s": took_s, "alone_s": alone_s}
+            if self._start_s is not None:
+                sooner["start_s"] = round(self._start_s, 2)
+            here().report({"sooner": sooner})
 
 
 def _has_parameters(loss: Tensor) -> bool:

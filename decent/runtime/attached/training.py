@@ -33,21 +33,19 @@ from decent.runtime.attached.meetings import (
     pin_schedule_free_weights,
 )
 from decent.runtime.attached.model import ScriptModel
-from decent.runtime.attached.overlap import StepOverlap
+from decent.runtime.attached.overlap import SHORTEST_S, StepOverlap
 from decent.runtime.attached.own_steps import ScriptOptimizer
 from decent.runtime.attached.step_size import GradientNorm, StepSize
 from decent.runtime.training_process.first_batch import batch_digest
 from decent.runtime.world import World
 from decent.system.resources import time_without_core_s
-from decent.worker.parts.chooser import PartChooser, TimedStep
+from decent.worker.parts.chooser import DISTURBED, PartChooser, TimedStep
 from decent.worker.parts.slices import WHOLE, BatchSlice
 from decent.worker.parts.speedup import FIRST_TRIAL_S, Gain
 from decent.worker.wire.messages import Job, Offer, StepFacts
 
 SHOW_S = 0.5
 """between two estimates of the speed-up"""
-DISTURBED = 0.1
-"""A step says little about the time alone if it has lacked a core for this share of its time."""
 DIGEST_EVERY = 16
 """steps between two looks at the data of a script without a loader"""
 ROUND_STEPS = 50
@@ -109,6 +107,7 @@ class ScriptTraining:
         self._shown_s = 0.0
         self._began_s = time.perf_counter()
         self._began_without_core_s = time_without_core_s()
+        self._began_communicator_s = self.gossip.communicator_cpu_s()
         self._waited_s = 0.0  # for peers
         self._start_timing()
         self._numbers.enter_pass(self.step)
@@ -291,8 +290,17 @@ class ScriptTraining:
         sources = self._loaders.training
         batch = sources[0].latest.digest if sources else self._data_digest
         if not self.division.has_privacy:
-            facts = StepFacts(self.step, batch, max(0.0, *rates), self._numbers.digests)
+            facts = StepFacts(
+                self.step, batch, max(0.0, *rates), self._numbers.digests, self._width
+            )
             self.division.agreement.record(facts)
+
+    @property
+    def _width(self) -> int:
+        """The values in each sample of the latest step; 1 unless its batches were divided."""
+        if self.split_mode is not SplitMode.BATCH:
+            return 1
+        return sum(each.latest.width for each in self._loaders.training) or 1
 
     def on_other_optimizer_step(self) -> None:
         """Note a step of a further optimizer, which belongs to the step that was counted last."""
@@ -301,8 +309,7 @@ class ScriptTraining:
 
     def _start_timing(self) -> None:
         self._stepped_s = time.perf_counter()
-        is_whole = self._world.n > 1 and self._chooser.slice_at(self.step).share == 1
-        self._without_core_s = time_without_core_s() if is_whole else None
+        self._without_core_s = time_without_core_s()
 
     def _time_step(self, loss: Tensor | None) -> tuple[float, float | None]:
         """Tell the chooser of a step. Return this worker's share of its samples, and the loss."""
@@ -318,9 +325,9 @@ class ScriptTraining:
         now_s = time.perf_counter()
         took_s = now_s - self._stepped_s
         is_usual = all(each.is_usual for each in cuts)
-        if self._without_core_s is not None:
-            is_usual &= time_without_core_s() - self._without_core_s < DISTURBED * took_s
-        self._chooser.on_step(TimedStep(timed, took_s, is_usual, is_own), now_s)
+        without_core_s = time_without_core_s() - self._without_core_s
+        step = TimedStep(timed, took_s, is_usual, is_own, without_core_s, self._width)
+        self._chooser.on_step(step, now_s)
         if self._overlap.is_on:
             self._chooser.expect_overlap()
         self.gossip.show_epoch_end(self._loaders.last_step_of_pass)
@@ -331,9 +338,12 @@ class ScriptTraining:
     def _show_speedup(self, now_s: float) -> None:
         """Report the speed-up, unless one worker alone would have more of the device."""
         self._shown_s = now_s
-        times_s = self._chooser.speedup.estimate(now_s)
+        times_s = self._chooser.speedup.estimate(now_s, self.division.agreement.padding)
         took_s = max(1e-6, now_s - self._began_s)
         lost = self._lost_time(took_s)
+        exchanging_s = self.gossip.communicator_cpu_s() - self._began_communicator_s
+        if lost.get("busy cores", 0.0) - exchanging_s / took_s > DISTURBED:
+            times_s = None  # other programs would also delay the script alone
         device = self.model.learnable[0].device.type
         if device in self._world.shared_devices and self.division.is_divided:
             computed_s = time.thread_time() - self._computed_s
@@ -410,6 +420,8 @@ class ScriptTraining:
         yield
         waited_s = time.perf_counter() - start_s
         self._stepped_s += waited_s
+        if waited_s > SHORTEST_S:
+            self._without_core_s = time_without_core_s()
         if not self.skips_current_step:
             self._waited_s += waited_s
 

@@ -174,7 +174,7 @@ class Communicator:
         """Serve until training asks to end. Raises EOFError if the training process has ended."""
         self.worker.start(self.now())
         while not self._may_end():
-            self.serve_once(1.0)
+            self.serve_once(1.0 if self.shared.steps else PUBLISH_S)  # to find new peers soon
         self.worker.close(self.now())
         self._send_to_training(stats=self.worker.context.stats.as_dict())
 
@@ -382,6 +382,7 @@ class Communicator:
             self._publish_at_s = now_s + PUBLISH_S
             self.shared.publish_counters(self.worker.context.stats.as_dict())
             self.shared.publish_progress(self.worker.run_progress)
+            self.shared.cpu_ms = 1000 * time.process_time()
             self.records.flush()
             for finding in self._connection_events():
                 finding.deliver_to(self.worker)

@@ -115,6 +115,8 @@ class SharedState:
     """see `Worker.synchronised_step`; written by the communicator"""
     mean_step = SharedInteger(10)
     """see `Worker.local_mean_step`; written by the communicator"""
+    cpu_ms = SharedInteger(11)
+    """the processor time that the communicator has used; written by it"""
 
     def __init__(
         self,
@@ -139,8 +141,8 @@ class SharedState:
             memory = mmap.mmap(-1, size)
         else:
             memory = shared_memory.map_descriptor(self.fd, size)
-        self.integers = np.frombuffer(memory, np.int64, 11)
-        self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=88)
+        self.integers = np.frombuffer(memory, np.int64, 12)
+        self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=96)
         self._lr_factor = np.frombuffer(memory, np.float64, 1, offset=1016)
         self._lead = np.frombuffer(memory, np.float64, 1, offset=1008)
         self.pace = Pace(memory)

@@ -580,6 +580,10 @@ class PeerSession(Session):
         """The current step if the common model has all steps (see `Worker.synchronised_step`)."""
         return self._shared.met_step
 
+    @property
+    def communicator_cpu_s(self) -> float:
+        return self._shared.cpu_ms / 1000
+
     def take_common_model(self) -> None:
         """Load the common parameters, until `restore_own_changes`."""
         self._model_sync.pause()

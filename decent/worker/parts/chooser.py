@@ -13,7 +13,7 @@ from typing import NamedTuple
 from decent.worker.parts.planner import Planner, Sizes, equal_sizes, fits
 from decent.worker.parts.positions import BEHIND_S, PeerProgress, Positions
 from decent.worker.parts.slices import NOTHING, WHOLE, BatchSlice, Grid
-from decent.worker.parts.speedup import Speedup
+from decent.worker.parts.speedup import Speedup, Timing
 from decent.worker.parts.times import StepTimes
 from decent.worker.wire.messages import MAX_CLAIMS, Claim, Division, Offer, Part, PartStage
 
@@ -23,6 +23,8 @@ EXPIRED = 2000
 """After so many steps without any work, a worker's times are outdated, and it is tried again."""
 RARELY = 8
 """steps between two comparisons, once the parts have settled"""
+DISTURBED = 0.1
+"""A time says little about the machine if a core was lacking for this share of it."""
 LISTED_SIZES = 12
 NOBODY = 2**32
 """ranks after every worker"""
@@ -31,14 +33,17 @@ NOBODY = 2**32
 class TimedStep(NamedTuple):
     """A step that has computed on this `share` of the batch; 0 if it was left out.
 
-    It `is_usual` if its batch was not short, and nothing is known to have delayed it. Its time
-    `is_own` unless a part of it belongs to the step before, as it may on a GPU.
+    It `is_usual` if its batch was neither short, nor the first one of a pass. Its time
+    `is_own` unless a part of it belongs to the step before, as it may on a GPU. It includes the
+    time `without_core_s`. See `speedup` for the `width`.
     """
 
     share: float
     took_s: float
     is_usual: bool = True
     is_own: bool = True
+    without_core_s: float = 0.0
+    width: int = 1
 
 
 class PartChooser:
@@ -180,7 +185,9 @@ class PartChooser:
         size = round(timed.share * self.grid.items)
         share = self.share_at(step)
         is_trial = size == self.times.sizes[0] and 0 < share < timed.share - 1e-9
-        if size and timed.is_own and (timed.is_usual or not is_trial):
+        is_calm = timed.is_usual and timed.without_core_s <= DISTURBED * timed.took_s
+        paused_s = self.times.paused_s
+        if size and timed.is_own and (is_calm or not is_trial):
             self._timed_step = step
             if self.times.add(size, max(1e-6, timed.took_s), is_part=share > 0 and not is_trial):
                 self._update_offer()
@@ -191,8 +198,11 @@ class PartChooser:
         if not share and self.offer.pace is None:  # its training has not begun
             self.speedup = Speedup(self.times, now_s)
         elif self._stage is PartStage.DIVIDING:
-            took_s = timed.took_s if timed.is_usual and timed.is_own else None
-            self.speedup.on_step(size == self.grid.items, took_s)
+            is_whole = size == self.grid.items
+            is_timed = timed.is_usual and timed.is_own and self.times.paused_s == paused_s
+            is_timed &= is_whole or size in self.times.bases  # which a new size is not
+            timing = Timing(size, timed.width, max(1e-6, timed.took_s - timed.without_core_s))
+            self.speedup.on_step(is_whole, timing if is_timed else None)
             self._plan_trial(share, now_s)
 
     def _update_offer(self) -> None:

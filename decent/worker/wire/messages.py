@@ -136,13 +136,15 @@ class StepFacts(NamedTuple):
     """What the workers of a script compare of a `step`.
 
     `batch` is a digest of its samples, or 0 if they are unknown, and `rate` the learning rate.
-    `numbers` are digests of the three global random generators.
+    `numbers` are digests of the three global random generators. `width` is the number of values in
+    each sample of the worker's part, after padding.
     """
 
     step: Count
     batch: Count
     rate: OwnWeight
     numbers: tuple[Count, Count, Count]
+    width: Count = 1
 
 
 class SharedValue(NamedTuple):

@@ -1,0 +1,100 @@
+"""The reported gain is that of a made-up machine whose time alone is known, or there is none."""
+
+from __future__ import annotations
+
+from collections import UserDict
+from itertools import product
+
+import numpy as np
+import pytest
+import torch
+
+from decent.observe.sooner import describe_speedup
+from decent.runtime.attached.agreement import StepAgreement
+from decent.runtime.attached.samplers import width_of
+from decent.worker.parts.chooser import PartChooser, TimedStep
+from decent.worker.parts.positions import PeerProgress
+from decent.worker.parts.slices import Grid
+from decent.worker.wire.messages import Offer, Part, StepFacts
+
+STEPS = 200
+BATCH = 16
+LENGTHS = {"equal": (1, 1), "random": (STEPS, BATCH), "buckets": (STEPS, 1)}
+"""the shapes in which the samples' lengths are drawn"""
+
+
+def reported_to_true(
+    lengths: str, workers: int, fixed: float, seed: int, noise: float = 0.04, test_s: float = 0.0
+) -> float | None:
+    """Return the ratio of the estimated time alone to the true one.
+
+    The machine's speed drifts, and it shares its core. The first trial includes a test of `test_s`.
+    """
+    random = np.random.default_rng(seed)
+    tokens = np.broadcast_to(random.lognormal(3, 0.4, LENGTHS[lengths]).astype(int), (STEPS, BATCH))
+    slowdowns = np.exp(random.normal(0, 0.02, STEPS).cumsum() + random.normal(0, noise, STEPS))
+
+    def step_s(step: int, part: np.ndarray) -> float:
+        return slowdowns[step] * (fixed + part.max() * len(part) / (30 * BATCH))
+
+    chooser = PartChooser(0, 0, 0, 0.0, Offer())
+    chooser.divide(Grid.of_samples(BATCH, 1, workers), 0.0, fixed_among=workers)
+    agreement = StepAgreement(0)
+    now_s = 0.0
+    alone_s = test_s
+    for step, batch in enumerate(tokens):
+        part = batch[chooser.slice_at(step).to_indices(BATCH)]
+        waited_s = 0.2 * random.integers(2)
+        took_s = step_s(step, part) + waited_s
+        if len(part) == BATCH and chooser.speedup.trials == 1:
+            took_s += test_s
+        now_s += took_s
+        alone_s += step_s(step, batch)
+        timed = TimedStep(len(part) / BATCH, took_s, without_core_s=waited_s, width=part.max())
+        chooser.on_step(timed, now_s)
+        facts = StepFacts(step, 0, 1.0, (0, 0, 0), part.max())
+        agreement.record(facts)
+        peers = {
+            worker: PeerProgress(step, Part(1 / workers, facts=facts._replace(width=each.max())))
+            for worker, each in enumerate(np.split(batch, workers)[1:], start=1)
+        }
+        agreement.compare(peers, is_whole=False, ahead=1)
+    estimate = chooser.speedup.estimate(now_s, agreement.padding)
+    return estimate and estimate[1] / alone_s
+
+
+@pytest.mark.parametrize("lengths", LENGTHS)
+def test_a_short_training_gets_its_gain_within_a_tenth(lengths: str) -> None:
+    ratios = [reported_to_true(lengths, *each) for each in product([2, 4], [0, 0.2], range(10))]
+    errors = [abs(each - 1) for each in ratios if each]
+    assert len(errors) >= 0.8 * len(ratios)
+    assert np.quantile(errors, 0.9) < 0.1
+
+
+def test_noisy_steps_give_no_gain() -> None:
+    assert not any(reported_to_true("equal", 2, 0.0, seed, noise=0.2) for seed in range(10))
+
+
+def test_a_test_during_a_trial_is_not_taken_for_the_time_of_a_step() -> None:
+    assert reported_to_true("equal", 2, 0.0, 0, test_s=2.0) == pytest.approx(1, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("batch", "width"),
+    [
+        (torch.zeros(4, 3, 5), 15),
+        ([torch.zeros(4, 7), torch.zeros(4), torch.zeros(())], 8),
+        (UserDict(tokens=torch.zeros(4, 7), texts=["a"] * 4), 7),
+        (({"tokens": torch.zeros(4, 7)}, torch.zeros(30, 2)), 7),
+        (torch.nested.nested_tensor([torch.zeros(2)] * 4, layout=torch.jagged), 0),
+        (None, 0),
+    ],
+)
+def test_the_width_of_a_batch(batch: object, width: int) -> None:
+    assert width_of(batch, 4) == width
+
+
+def test_the_start_is_named_if_it_lowers_the_gain() -> None:
+    times = {"took_s": 10.0, "alone_s": 20.0, "start_s": 4.0}
+    assert describe_speedup(times, 1, wall_s=20.0).endswith("alone; 1.20 times with the start")
+    assert describe_speedup(times | {"start_s": 0.1}, 1, wall_s=10.2).endswith("saved")
