@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -16,7 +17,8 @@ from decent.dev.reproduce.provenance import describe_commit
 
 STORED = Path(__file__).resolve().parent / "results/runs.jsonl"
 KINDS = "alone", "tuning", "rival", "decent"
-PUBLISHED_OUTER_LR = 0.7
+OUTER_LRS = {0.9: 0.7, 0.5: 0.7, 0.0: 1.0}
+"""where the search begins, by momentum: from the published DiLoCo to plain local SGD"""
 
 
 @dataclass
@@ -38,16 +40,21 @@ class Contest:
     def together(self, run: Run) -> Result:
         """Return the result of a run on two machines. DiLoCo is tuned first."""
         if run.contender == "diloco":
-            run = replace(run, outer_lr=self.tune_diloco(run.job))
+            run = self.tune_diloco(run)
         return self._result("decent" if run.contender in METHODS else "rival", run)
 
-    def tune_diloco(self, job: Job) -> float:
-        """Return the outer learning rate with the lowest loss, on half of the job's data."""
+    def tune_diloco(self, run: Run) -> Run:
+        """Choose the outer momentum and then the rate, by the loss on half of the job's data."""
+        job = run.job
         half = replace(job, samples=job.samples // 2, held_out=job.held_out // 2)
-        run = Run(half, "diloco", self.tuning_seed)
-        return descend(
-            lambda lr: self._result("tuning", replace(run, outer_lr=lr))["loss"], PUBLISHED_OUTER_LR
-        )
+
+        def loss(momentum: float, lr: float) -> float:
+            trial = Run(half, "diloco", self.tuning_seed, outer_lr=lr, outer_momentum=momentum)
+            return self._result("tuning", trial)["loss"]
+
+        momentum = min(OUTER_LRS, key=lambda each: loss(each, OUTER_LRS[each]))
+        lr = descend(partial(loss, momentum), OUTER_LRS[momentum])
+        return replace(run, outer_lr=lr, outer_momentum=momentum)
 
     def _result(self, kind: str, run: Run, first_core: int = 0) -> Result:
         def measure() -> Result:

@@ -50,13 +50,15 @@ class Job(Frozen):
 
 
 class Run(Frozen):
-    """A job with a contender: "alone", or one of `METHODS` or `RIVALS`. DiLoCo has `outer_lr`."""
+    """A job with a contender: "alone", or one of `METHODS` or `RIVALS`."""
 
     job: Job
     contender: str
     seed: int = 0
     mbps: int = 1000
     outer_lr: float = 0.0
+    outer_momentum: float = 0.0
+    """both of DiLoCo"""
 
     def command(self) -> list[str]:
         job = self.job
@@ -78,7 +80,8 @@ class Run(Frozen):
         if self.contender in RIVALS:
             ranks = ["RANK={me}", "WORLD_SIZE={n}", "LOCAL_RANK=0", "LOCAL_WORLD_SIZE=1"]
             place = ["MASTER_ADDR={first}", "MASTER_PORT=29500", "GLOO_SOCKET_IFNAME=eth0"]
-            rival = [SCRIPTS / "rival.py", self.contender, job.steps // OUTER_STEPS, self.outer_lr]
+            outer = job.steps // OUTER_STEPS, self.outer_lr, self.outer_momentum
+            rival = [SCRIPTS / "rival.py", self.contender, *outer]
             return ["env", *ranks, *place, sys.executable, *map(str, rival), *script]
         return [sys.executable, *script]
 
@@ -125,5 +128,5 @@ def _read_result(folder: Path, began_s: float) -> Result:
     result["laps_s"] = [round(end - start, 2) for start, end in pairwise(times_s)]
     summary = RunFolder(folder / "run").summary
     if summary.exists():
-        result["sooner"] = read_json(summary).get("sooner")
+        result |= {key: read_json(summary).get(key) for key in ("sooner", "wall_s")}
     return result

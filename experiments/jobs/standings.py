@@ -9,6 +9,8 @@ from typing import Any, NamedTuple
 from jobs.runs import EPOCHS
 from race.ledger import Result
 
+from decent.observe.sooner import speedup_with_start
+
 Figures = dict[str, Any]
 NAMES = {
     "default": "decent",
@@ -52,18 +54,27 @@ def describe_alone(results: list[Result]) -> Figures:
 
 
 def score(result: Result, alone: Figures) -> Figures:
-    """Return the figures of a run. The gain is counted as in decent's summary."""
+    """Return the figures of a run. Gains count from the first step, and then with the start."""
     account = Account.of(result)
     reference = Account(**alone["account"])
-    sooner = result.get("sooner")
     return {
         "time": sum(account) / sum(reference),
         "loss": result["loss"],
         "accuracy": result["accuracy"],
         "account": account._asdict(),
-        "gain": reference.after_first_step / account.after_first_step,
-        "reported gain": sooner["alone_s"] / sooner["took_s"] if sooner else None,
+        "gains": [
+            reference.after_first_step / account.after_first_step,
+            sum(reference) / sum(account),
+        ],
+        "reported gains": _reported_gains(result),
     }
+
+
+def _reported_gains(result: Result) -> list[float | None] | None:
+    sooner = result.get("sooner")
+    if not sooner:
+        return None
+    return [sooner["alone_s"] / sooner["took_s"], speedup_with_start(sooner, result["wall_s"])]
 
 
 def score_on_slower_link(

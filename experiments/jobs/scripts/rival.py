@@ -1,4 +1,4 @@
-"""Run a script as one rank of a rival: rival.py METHOD PERIOD OUTER_LR SCRIPT ARGUMENTS...
+"""Run a script as one rank of a rival: rival.py METHOD PERIOD LR MOMENTUM SCRIPT ARGUMENTS...
 
 The script wraps its model in DistributedDataParallel, and this file sets how that communicates.
 """
@@ -19,18 +19,18 @@ from torch.nn.utils import parameters_to_vector
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 RANK = 4
-MOMENTUM = 0.9
 
 
 class DiLoCo:
     """After every `period` steps, applies the ranks' mean change with Nesterov's momentum."""
 
-    def __init__(self, model: nn.Module, period: int, lr: float) -> None:
+    def __init__(self, model: nn.Module, period: int, lr: float, momentum: float) -> None:
         self._parameters = [each.detach() for each in model.parameters() if each.requires_grad]
         self._anchor = parameters_to_vector(self._parameters)
         self._velocity = torch.zeros_like(self._anchor)
         self._period = period
         self._lr = lr
+        self._momentum = momentum
         self._steps = 0
 
     def after_step(self, *_: object) -> None:
@@ -40,8 +40,8 @@ class DiLoCo:
         total = (parameters_to_vector(self._parameters) - self._anchor).half()
         dist.all_reduce(total)
         change = total.float() / dist.get_world_size()
-        self._velocity.mul_(MOMENTUM).add_(change)
-        self._anchor.add_(change.add_(self._velocity, alpha=MOMENTUM), alpha=self._lr)
+        self._velocity.mul_(self._momentum).add_(change)
+        self._anchor.add_(change.add_(self._velocity, alpha=self._momentum), alpha=self._lr)
         parts = self._anchor.split([each.numel() for each in self._parameters])
         for parameter, part in zip(self._parameters, parts, strict=True):
             parameter.copy_(part.view_as(parameter))
@@ -60,7 +60,7 @@ def keep_training_metrics_local() -> None:
 
 
 def main() -> None:
-    _, method, period, lr, *sys.argv = sys.argv
+    _, method, period, lr, momentum, *sys.argv = sys.argv
     original = DistributedDataParallel.__init__
 
     def initialise(wrapper: DistributedDataParallel, model: nn.Module, **_: Any) -> None:
@@ -80,7 +80,8 @@ def main() -> None:
         else:
             wrapper.require_backward_grad_sync = False
             keep_training_metrics_local()
-            register_optimizer_step_post_hook(DiLoCo(model, int(period), float(lr)).after_step)
+            outer = DiLoCo(model, int(period), float(lr), float(momentum))
+            register_optimizer_step_post_hook(outer.after_step)
 
     DistributedDataParallel.__init__ = initialise
     dist.init_process_group("gloo")
