@@ -113,11 +113,19 @@ def test_a_trainer_ends_with_its_best_checkpoint(project: Project) -> None:
     assert len({*both.together.noted("loss")}) == 1
 
 
+LATE_REPORT = """
+import time
+from decent.runtime.training_process.progress import RunProgress
+connect = RunProgress.connect
+RunProgress.connect = lambda *given, **named: (time.sleep(0.7), connect(*given, **named))
+"""
+
+
 def test_a_trainers_checkpoint_is_enough_at_one_worker(project: Project) -> None:
-    """That is not worker 0, and a single process has written it."""
+    """That is not worker 0, and a single process has written it. Its first report is late."""
     resume = 'trainer.train("../../stored" if toy.ME else None)'
     script = Habits("transformers", optimizer="Adam(model.parameters(), 0.03)").script()
-    both = Comparison(project, changed(script, "trainer.train()", resume))
+    both = Comparison(project, LATE_REPORT + changed(script, "trainer.train()", resume))
     both.run_alone()
     shutil.copytree(both.alone.folder / "out/checkpoint-32", project.folder / "stored")
     both.run_together(2).check_merged([0, 1])

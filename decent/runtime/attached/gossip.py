@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from decent.files.records import SpeedupEstimate
 from decent.learning.scaled_rates import lr_scaling_power
 from decent.runtime.training_process.gossip import REPORT_S, Gossip
+from decent.runtime.training_process.progress import PAUSE_S
 from decent.runtime.training_process.session import PeerSession
 from decent.runtime.world import World
 from decent.worker.parts.positions import PeerProgress
@@ -20,6 +21,8 @@ from decent.worker.wire.messages import Job, Part, PartStage
 
 KEPT = "attached"
 """the name under which checkpoints have what a `ScriptTraining` keeps"""
+FIRST_PARTS_S = 3.0
+"""The next heartbeat brings a peer's part, unless its script has a `Gossip` of its own."""
 
 
 class AttachedGossip(Gossip):
@@ -161,6 +164,18 @@ class AttachedGossip(Gossip):
                 # The communicator may send a part before it has counted the latest steps.
                 found[worker] = PeerProgress(part.last_step or report.step, part, report.ended)
         return found
+
+    def wait_for_first_parts(self) -> None:
+        """Wait for the parts of peers whose communicator has greeted before it knew them."""
+        progress = self._state.progress
+        until_s = time.perf_counter() + FIRST_PARTS_S
+        peers = progress.ask_for_peers(wait_s=None)
+        while time.perf_counter() < until_s and any(
+            report is not None and not is_dead and report.training.part is None
+            for is_dead, _, report in peers.values()
+        ):
+            time.sleep(PAUSE_S)
+            peers = progress.ask_for_peers(wait_s=None)
 
     def jobs_to_match(self) -> dict[int, Job]:
         """Return the jobs of the peers with the same data that this worker has to agree with.

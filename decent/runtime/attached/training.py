@@ -142,6 +142,7 @@ class ScriptTraining:
             self._positions.step = self._resumes_at
         chooser.planned = planned or 0
         if self.gossip.keeps_in_step:
+            self.gossip.wait_for_first_parts()
             chooser.hear(self.gossip.peers(wait_s=None), time.perf_counter())
         # The script of a peer may have loaded a later checkpoint.
         claims = [each.part.claims for each in self._positions.peers.values() if not is_late]
@@ -290,9 +291,8 @@ class ScriptTraining:
         sources = self._loaders.training
         batch = sources[0].latest.digest if sources else self._data_digest
         if not self.division.has_privacy:
-            facts = StepFacts(
-                self.step, batch, max(0.0, *rates), self._numbers.digests, self._width
-            )
+            rate = max(0.0, *rates)
+            facts = StepFacts(self.step, batch, rate, self._numbers.digests, self._width)
             self.division.agreement.record(facts)
 
     @property
@@ -336,7 +336,7 @@ class ScriptTraining:
         return share, number
 
     def _show_speedup(self, now_s: float) -> None:
-        """Report the speed-up, unless one worker alone would have more of the device."""
+        """Report the speed-up, unless other workers or programs take a share of the device."""
         self._shown_s = now_s
         times_s = self._chooser.speedup.estimate(now_s, self.division.agreement.padding)
         took_s = max(1e-6, now_s - self._began_s)

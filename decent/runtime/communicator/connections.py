@@ -104,8 +104,9 @@ class Connections:
         Peers that never connected are given up if their supervisor says that they will not come.
         """
         passed_s = now_s - self._checked_s
-        self._eager_until_s = self._eager_until_s or now_s + EAGER_S
         is_eager = now_s < self._eager_until_s and len(worker.peers) <= FEW_PEERS
+        # The first call is not eager, because a greeting would lack training's first report.
+        self._eager_until_s = self._eager_until_s or now_s + EAGER_S
         if passed_s < CHECK_S and not is_eager:
             return []
         self._checked_s = now_s
