@@ -1,4 +1,4 @@
-"""The reported gain is that of a made-up machine whose time alone is known, or there is none."""
+"""Compare the estimated speed-up with the true one, on simulated machines."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def reported_to_true(
 
 
 @pytest.mark.parametrize("lengths", LENGTHS)
-def test_a_short_training_gets_its_gain_within_a_tenth(lengths: str) -> None:
+def test_most_trainings_get_an_estimate_within_a_tenth(lengths: str) -> None:
     ratios = [reported_to_true(lengths, *each) for each in product([2, 4], [0, 0.2], range(10))]
     errors = [abs(each - 1) for each in ratios if each]
     assert len(errors) >= 0.8 * len(ratios)
