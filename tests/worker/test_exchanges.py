@@ -412,6 +412,15 @@ def test_another_model_is_refused(options: dict[str, Any], words: str) -> None:
     assert not a.ready
 
 
+@pytest.mark.parametrize("first", [0, 1])
+def test_a_refusal_reads_the_same_whoever_greets_first(first: int) -> None:
+    pair = worker(0, values=4), worker(1, values=5)
+    greeter, other = pair[first], pair[1 - first]
+    greeter.membership.greet(greeter.peers[other.me])
+    other.receive(said(greeter)[0], 0.0)
+    assert str(other.context.fatal) == "parameters in the model: 5 at worker 1, 4 at worker 0"
+
+
 def test_another_number_format_is_refused() -> None:
     a = worker(0)
     single = Worker(

@@ -74,7 +74,10 @@ class Membership:
         for name, ours in self.identity.items():
             theirs = hello.identity.get(name)
             if theirs != ours:
-                problem = f"{name}: {theirs} at worker {hello.src}, {ours} at worker {me}"
+                sides = [f"{theirs} at worker {hello.src}", f"{ours} at worker {me}"]
+                if hello.src < me:  # the message is the same, whoever greets first
+                    sides.reverse()
+                problem = f"{name}: {', '.join(sides)}"
                 self.refuse(hello, problem)
                 if (
                     not peer.has_sent_hello and peer.state != "dead"
