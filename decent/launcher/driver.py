@@ -163,7 +163,8 @@ class MachineDriver(supervisor.StartStopControl):
             machine.on_results(outcomes.complete_results(outcome["results"], self._out))
             self._mirror.publish_or_warn()
             self._advance_state_machine()
-            time.sleep(POLL_S)
+            if machine.stage is MachineStage.COLLECTING:
+                time.sleep(min(POLL_S, self._mirror.servers.sync_s))
         workers = machine.setup.workers
         least = self._config.runtime.min_workers or workers
         return outcomes.outcome_of_all_machines(outcome, self._out, self._mirror, workers, least)

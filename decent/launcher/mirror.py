@@ -187,9 +187,8 @@ class RunFolderMirror:
                 self._sent = content
                 self.servers.files = MachineMessage(self.own.describe(), files, gone)
             sent = self.servers.status
-            is_urgent = sent is None or _urgent_status_fields(sent.sender) != _urgent_status_fields(
-                member
-            )
+            urgent = _urgent_status_fields(member)
+            is_urgent = sent is None or _urgent_status_fields(sent.sender) != urgent
             if (has_new_files or is_urgent) and not all_train and len(present) < FEW_MACHINES:
                 self.servers.hurry()  # the start and the end each take several round trips
             is_news = is_urgent or (sent is not None and sent.changing_files != changing)

@@ -43,6 +43,8 @@ from decent.worker.peers.departure import LEFT
 OnStatus = Callable[[list[Status]], object]
 REFRESH_S = 0.2
 """the longest time between two calls of `on_status`"""
+GATE_REFRESH_S, GATE_S = 0.02, 1.0
+"""It is shorter for a moment after the workers are ready, when other machines are about to be."""
 FROZEN_S = 10.0
 """added to `dead_s`: time without a report after which a worker that missed the merge is ended"""
 GRACE_S = 15.0
@@ -174,7 +176,7 @@ class Supervisor:
         assigned = msgspec.structs.replace(self.config, runtime=runtime)
         self._assigned = secret_arguments.reveal(assigned)
         self._unseen = UnseenPrograms(self.processes if config.script.is_set else [])
-        self._was_ready = False  # whether all workers of this machine have been ready
+        self._ready_s: float | None = None  # when all workers of this machine were first ready
         self._merged = set[int]()  # workers in the merged model, as a worker that is done reports
 
     def start(self) -> None:
@@ -245,9 +247,15 @@ class Supervisor:
     def _receive_reports(self, processes: list[WorkerProcess]) -> None:
         """Wait until one of `processes` reports something or ends, and read the reports."""
         pipes = [each.child.pipe for each in processes if not each.child.pipe.closed]
-        wait([*pipes, *(each.child.sentinel for each in processes)], REFRESH_S)
+        wait([*pipes, *(each.child.sentinel for each in processes)], self._refresh_s)
         for process in processes:
             process.receive()
+
+    @property
+    def _refresh_s(self) -> float:
+        is_recent = self._ready_s is not None and time.perf_counter() < self._ready_s + GATE_S
+        is_waiting = any(process.state == "ready" for process in self.processes)
+        return GATE_REFRESH_S if is_recent and is_waiting else REFRESH_S
 
     def _report_absent_workers(self) -> None:
         """Tell local workers not to wait for absent peers, once `min_workers` have started."""
@@ -270,8 +278,8 @@ class Supervisor:
         waiting = {process.state for process in self.processes} & {*STARTING}
         if waiting != {"ready"}:
             return
-        if not self._was_ready:
-            self._was_ready = True
+        if self._ready_s is None:
+            self._ready_s = time.perf_counter()
             self._publish_ready()
         if control.may_begin():
             for process in self.processes:

@@ -208,7 +208,6 @@ class RendezvousServer:
         self._relay = Relay(listener, token, behind)
         self.port = self._relay.port
         self.visitors = self._relay.visitors
-        self._closing = False
         self._thread = threading.Thread(target=self._serve, name="rendezvous server", daemon=True)
         self._thread.start()
 
@@ -217,16 +216,19 @@ class RendezvousServer:
         end_s = time.perf_counter() + patience_s
         runs = [*self._runs.values(), *self._guest_runs.values()]
         while time.perf_counter() < end_s and any(run.active for run in runs):
-            time.sleep(0.05)
-        self._closing = True
+            time.sleep(0.01)
+        self._context.term()  # which interrupts `_serve`
         self._thread.join()
-        self._context.destroy(1000)
         self._relay.close()
 
     def _serve(self) -> None:
-        while not self._closing:
-            if self._socket.poll(100):
+        try:
+            while True:
                 self._socket.send(self._answer(self._socket.recv_multipart()[0]))
+        except zmq.ContextTerminated:
+            pass
+        finally:
+            self._socket.close(linger=1000)
 
     def _answer(self, message: bytes) -> bytes:
         """Return the response to a message; nothing if the message is invalid."""
