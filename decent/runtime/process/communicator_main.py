@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from multiprocessing.connection import Connection
 
 from decent.errors import DecentError
 from decent.runtime.communicator.calibration import calibrate
 from decent.runtime.communicator.communicator import Communicator
 from decent.runtime.replay.recording import RecordedCommunicator
-from decent.runtime.shared.communicator_process import encode, receive_spec
+from decent.runtime.shared.communicator_process import decode, encode, receive_spec
 from decent.runtime.shared.endpoints import LEFT_EARLY
 from decent.system.tuning import keep_freed_memory, use_one_thread
 
@@ -20,6 +21,11 @@ def main(connection: Connection, state_fd: int) -> None:
     communicator = None
     try:
         spec = calibrate(receive_spec(connection))
+        if spec.adopts is None:
+            message = decode(connection.recv_bytes())
+            if message["do"] != "begin":
+                return
+            spec = replace(spec, adopts=message["adopts"])
         kind = RecordedCommunicator if spec.record else Communicator
         communicator = kind(spec, spec.shared_state(state_fd), connection)
         communicator.run()

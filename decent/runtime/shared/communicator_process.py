@@ -71,7 +71,7 @@ class CommunicatorSpec:
     record: bool = False  # for `decent dev replay`
     span: CheckpointSpan | None = None  # the checkpoint to resume from
     rejoins: bool = False  # was restarted while the others run
-    adopts: bool = False  # begins with a neighbour's parameters
+    adopts: bool | None = False  # begins with a neighbour's parameters; None: "begin" will tell
     here: tuple[int, ...] = ()  # workers of this machine; empty: all are
     returns: bool = False  # is restarted if it dies, so its peers are not told
     threads: int = 1  # that it may use for dense updates

@@ -16,7 +16,6 @@ Worker 0 publishes a description of its initial model, which the other workers c
 
 from __future__ import annotations
 
-import hashlib
 import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Sequence
@@ -27,6 +26,7 @@ import torch
 from torch import Tensor, nn
 
 from decent.errors import ModelError
+from decent.files.digests import digest_of
 from decent.files.run_folder import RunFolder
 from decent.files.worker_log import say
 from decent.files.writing import read_json, write_stored
@@ -106,7 +106,7 @@ def compare_with_first_worker(
     assert world.folder is not None
     path = RunFolder(world.folder).worker(0).first_model
     own_model = buffers.describe_tensors(model, world.config.merge)
-    own_parameters = hashlib.blake2b(shared.state[0].data, digest_size=16).hexdigest()
+    own_parameters = digest_of([shared.state[0].data]).hex()
     if world.me == 0 and not world.rejoins:
         fixed = _describe_fixed_tensors(model, world)
         own = FirstModel(run=world.run, model=own_model, parameters=own_parameters, fixed=fixed)

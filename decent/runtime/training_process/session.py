@@ -333,19 +333,25 @@ class PeerSession(Session):
         self.wait_ms = self._lock.wait_ms
         self.notes = self._hooks.notes
 
-        setup = disagreement.describe_setup(optimizers)
-        comparison = common_start.compare_with_first_worker(
-            world, inventory, setup, shared, meanwhile
-        )
+        # The communicator loads and times its kernels while the models are compared.
+        undecided = replace(spec, adopts=None)
+        self._communicator = CommunicatorProcess(undecided, shared, meanwhile, world.lock)
+        try:
+            comparison = common_start.compare_with_first_worker(
+                world, inventory, disagreement.describe_setup(optimizers), shared, meanwhile
+            )
+            shared.state[1:] = spec.dynamics.initial(shared.state[0])[1:]
+        except BaseException:
+            self._communicator.close()
+            raise
         self.warnings = [
             *comparison.warnings,
             *disagreement.find_outside_parameters(inventory, optimizers),
         ]
         """about ways in which the workers do not train the same"""
-        self._spec = spec = replace(spec, adopts=comparison.adopts)
-        shared.state[1:] = spec.dynamics.initial(shared.state[0])[1:]
+        self._spec = replace(spec, adopts=comparison.adopts)
         shared.begin(steps)
-        self._communicator = CommunicatorProcess(spec, shared, meanwhile, world.lock)
+        self._communicator.send(do="begin", adopts=comparison.adopts)
         self.pid = self._communicator.pid
         # The workers of an unchanged script keep together by themselves (see `worker.parts`).
         is_paced = not (world.is_attached or isinstance(spec.schedule, Never))
