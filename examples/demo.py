@@ -13,8 +13,10 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Collection
 from contextlib import ExitStack, suppress
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
@@ -52,12 +54,21 @@ def busy_s(machines: int) -> float:
     return sum(each.user + each.nice + each.system + each.steal for each in used)
 
 
-def note_own_times(own_s: dict[int, float]) -> None:
-    """Update the processor time of each process that the demo has started, by its id."""
-    for process in psutil.Process().children(recursive=True):
-        with suppress(psutil.Error):
-            times = process.cpu_times()
-            own_s[process.pid] = times.user + times.system
+def wait_for(commands: Collection[subprocess.Popen[bytes]]) -> float:
+    """Wait until all have ended or one has failed. Return the processor time of their processes."""
+    used_s: dict[psutil.Process, float] = {}
+    for turn in count():
+        codes = [each.poll() for each in commands]
+        if None not in codes or any(codes):
+            break
+        if turn % 5 == 0:  # the search takes time from the workers' cores
+            processes = psutil.Process().children(recursive=True)
+        for process in processes:
+            with suppress(psutil.Error):
+                times = process.cpu_times()
+                used_s[process] = times.user + times.system
+        time.sleep(0.2)
+    return sum(used_s.values())
 
 
 def run(*commands: list[str]) -> Result:
@@ -66,7 +77,6 @@ def run(*commands: list[str]) -> Result:
     environment["DECENT_TOKEN"] = secrets.token_urlsafe(24)
     start_s = time.perf_counter()
     busy_before_s = busy_s(len(commands))
-    own_s: dict[int, float] = {}
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         logs = {}
         for machine, command in enumerate(commands):
@@ -84,16 +94,14 @@ def run(*commands: list[str]) -> Result:
             stack.enter_context(process)
             stack.callback(process.terminate)
             logs[process] = log
-        while None in (codes := [each.poll() for each in logs]) and not any(codes):
-            note_own_times(own_s)
-            time.sleep(0.2)
+        own_s = wait_for(logs)
         output = "\n".join(log.read_text("utf-8", "replace") for log in logs.values())
-    if any(codes):
+    if any(each.returncode for each in logs):
         sys.exit(f"{output}\nThe demo has failed; its output is above.")
     times_s = map(float, re.findall(r"trained for (\S+) s", output))
     losses = map(float, re.findall(r"unseen digits: loss (\S+),", output))
     command_s = time.perf_counter() - start_s
-    others_s = max(0.0, busy_s(len(commands)) - busy_before_s - sum(own_s.values()))
+    others_s = max(0.0, busy_s(len(commands)) - busy_before_s - own_s)
     return Result(max(times_s), command_s, max(losses), others_s / command_s / len(commands))
 
 
