@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import mmap
 import os
 import platform
 import sys
@@ -10,6 +11,7 @@ import time
 import uuid
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 
@@ -34,6 +36,27 @@ def time_without_core_s() -> float:
         return int(Path("/proc/thread-self/schedstat").read_text("ascii").split()[1]) / 1e9
     except (OSError, ValueError, IndexError):
         return 0.0
+
+
+class PageFaults(NamedTuple):
+    """This thread's page faults and time in the kernel, and the most pages of its process."""
+
+    faults: int = 0
+    kernel_s: float = 0.0
+    peak_pages: int = 0
+
+    @classmethod
+    def so_far(cls) -> PageFaults:
+        """Return the present counts, which are 0 except on Linux."""
+        if sys.platform != "linux":
+            return cls()
+        usage = resource.getrusage(resource.RUSAGE_THREAD)
+        return cls(usage.ru_minflt, usage.ru_stime, 1024 * usage.ru_maxrss // mmap.PAGESIZE)
+
+    def growing_s(self, earlier: PageFaults) -> float:
+        """Estimate the time since `earlier` that went into getting more memory than ever before."""
+        share = (self.peak_pages - earlier.peak_pages) / max(1, self.faults - earlier.faults)
+        return min(1.0, share) * max(0.0, self.kernel_s - earlier.kernel_s)
 
 
 def cores() -> int:

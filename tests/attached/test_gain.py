@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections import UserDict
 from itertools import product
+from unittest.mock import MagicMock
 
 import numpy as np
 import pytest
 import torch
+from torch.utils.data import DataLoader
 
 from decent.observe.sooner import describe_speedup
 from decent.runtime.attached.agreement import StepAgreement
+from decent.runtime.attached.loaders import LoaderTracker
 from decent.runtime.attached.samplers import width_of
+from decent.system import LINUX
 from decent.worker.parts.chooser import PartChooser, TimedStep
 from decent.worker.parts.positions import PeerProgress
-from decent.worker.parts.slices import Grid
+from decent.worker.parts.slices import WHOLE, Grid
 from decent.worker.wire.messages import Offer, Part, StepFacts
 
 STEPS = 200
@@ -24,11 +30,18 @@ LENGTHS = {"equal": (1, 1), "random": (STEPS, BATCH), "buckets": (STEPS, 1)}
 
 
 def reported_to_true(
-    lengths: str, workers: int, fixed: float, seed: int, noise: float = 0.04, test_s: float = 0.0
+    lengths: str,
+    workers: int,
+    fixed: float,
+    seed: int,
+    noise: float = 0.04,
+    test_s: float = 0.0,
+    growing_s: float = 0.0,
 ) -> float | None:
     """Return the ratio of the estimated time alone to the true one.
 
-    The machine's speed drifts, and it shares its core. The first trial includes a test of `test_s`.
+    The machine's speed drifts, and it shares its core. The first trial includes a test of `test_s`,
+    and needs `growing_s` for new memory.
     """
     random = np.random.default_rng(seed)
     tokens = np.broadcast_to(random.lognormal(3, 0.4, LENGTHS[lengths]).astype(int), (STEPS, BATCH))
@@ -46,12 +59,14 @@ def reported_to_true(
         part = batch[chooser.slice_at(step).to_indices(BATCH)]
         waited_s = 0.2 * random.integers(2)
         took_s = step_s(step, part) + waited_s
+        grew_s = 0.0
         if len(part) == BATCH and chooser.speedup.trials == 1:
-            took_s += test_s
+            grew_s = growing_s
+            took_s += test_s + grew_s
         now_s += took_s
         alone_s += step_s(step, batch)
         timed = TimedStep(len(part) / BATCH, took_s, without_core_s=waited_s, width=part.max())
-        chooser.on_step(timed, now_s)
+        chooser.on_step(timed._replace(growing_s=grew_s), now_s)
         facts = StepFacts(step, 0, 1.0, (0, 0, 0), part.max())
         agreement.record(facts)
         peers = {
@@ -77,6 +92,48 @@ def test_noisy_steps_give_no_gain() -> None:
 
 def test_a_test_during_a_trial_is_not_taken_for_the_time_of_a_step() -> None:
     assert reported_to_true("equal", 2, 0.0, 0, test_s=2.0) == pytest.approx(1, rel=0.1)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_new_memory_in_a_trial_does_not_raise_the_gain(seed: int) -> None:
+    assert reported_to_true("equal", 2, 0.0, seed, growing_s=0.25) == pytest.approx(1, rel=0.1)
+
+
+GROWS_ONCE = """
+import mmap
+from decent.system.resources import PageFaults
+
+size = mmap.PAGESIZE * PageFaults.so_far().peak_pages + 2**28  # a parent's peak is inherited
+for length in (size, size // 2):
+    before = PageFaults.so_far()
+    b"x" * length
+    print(PageFaults.so_far().growing_s(before))
+"""
+
+
+@pytest.mark.skipif(not LINUX, reason="only Linux counts the page faults of a thread")
+def test_only_memory_beyond_the_peak_counts_as_growing() -> None:
+    printed = subprocess.check_output([sys.executable, "-c", GROWS_ONCE])
+    first_s, second_s = map(float, printed.split())
+    assert first_s > second_s == 0
+
+
+@pytest.mark.parametrize("ahead", [0, 1])
+def test_each_step_has_the_width_of_its_own_batch(ahead: int) -> None:
+    """accelerate fetches one batch in advance, so no fetch belongs to the last step of a pass."""
+    loaders = LoaderTracker(MagicMock(), "auto", lambda: None, lambda _: None)
+    loaders.steps = MagicMock(step=0, is_over=False, place=(0, 1), bounds_of_batch=lambda _: WHOLE)
+    loader = DataLoader([torch.zeros(1 + k // 2) for k in range(10)], batch_size=2)
+    batches = loaders.iterate(iter, loader)
+    for _ in range(ahead):
+        next(batches)
+    widths = []
+    for _ in range(len(loader)):
+        next(batches, None)
+        loaders.backward_calls += 1
+        loaders.on_step()
+        widths.append(loaders.training[0].latest.width)
+    assert widths[1:] == [2, 3, 4, 5]  # the first step does not show how far ahead the script is
 
 
 @pytest.mark.parametrize(

@@ -279,11 +279,14 @@ class LoaderTracker:
         while len(self._sources) > REMEMBERED:
             del self._sources[next(iter(self._sources))]
         self.training = [each.source for each in used] or self.training
-        has_ended = any(each.is_pending for each in self._passes)
+        ended = [each for each in self._passes if each.is_pending]
+        for each in ended:
+            if each.source not in [other.source for other in used]:  # it was fetched in advance
+                each.source.latest = each.cut
         self._passes = [each for each in self._passes if each.is_open]
         for each in self._passes:
             each.unused = 0
-        return has_ended
+        return bool(ended)
 
     @property
     def has_skipped_parts(self) -> bool:

@@ -38,7 +38,7 @@ from decent.runtime.attached.own_steps import ScriptOptimizer
 from decent.runtime.attached.step_size import GradientNorm, StepSize
 from decent.runtime.training_process.first_batch import batch_digest
 from decent.runtime.world import World
-from decent.system.resources import time_without_core_s
+from decent.system.resources import PageFaults, time_without_core_s
 from decent.worker.parts.chooser import DISTURBED, PartChooser, TimedStep
 from decent.worker.parts.slices import WHOLE, BatchSlice
 from decent.worker.parts.speedup import FIRST_TRIAL_S, Gain
@@ -309,6 +309,7 @@ class ScriptTraining:
 
     def _start_timing(self) -> None:
         self._stepped_s = time.perf_counter()
+        self._page_faults = PageFaults.so_far()
         self._without_core_s = time_without_core_s()
 
     def _time_step(self, loss: Tensor | None) -> tuple[float, float | None]:
@@ -326,7 +327,8 @@ class ScriptTraining:
         took_s = now_s - self._stepped_s
         is_usual = all(each.is_usual for each in cuts)
         without_core_s = time_without_core_s() - self._without_core_s
-        step = TimedStep(timed, took_s, is_usual, is_own, without_core_s, self._width)
+        growing_s = PageFaults.so_far().growing_s(self._page_faults)
+        step = TimedStep(timed, took_s, is_usual, is_own, without_core_s, self._width, growing_s)
         self._chooser.on_step(step, now_s)
         if self._overlap.is_on:
             self._chooser.expect_overlap()
@@ -421,6 +423,7 @@ class ScriptTraining:
         waited_s = time.perf_counter() - start_s
         self._stepped_s += waited_s
         if waited_s > SHORTEST_S:
+            self._page_faults = PageFaults.so_far()
             self._without_core_s = time_without_core_s()
         if not self.skips_current_step:
             self._waited_s += waited_s

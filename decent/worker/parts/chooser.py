@@ -35,7 +35,8 @@ class TimedStep(NamedTuple):
 
     It `is_usual` if its batch was neither short, nor the first one of a pass. Its time
     `is_own` unless a part of it belongs to the step before, as it may on a GPU. It includes the
-    time `without_core_s`. See `speedup` for the `width`.
+    time `without_core_s`, and `growing_s` for memory that later steps will already have. See
+    `speedup` for the `width`.
     """
 
     share: float
@@ -44,6 +45,11 @@ class TimedStep(NamedTuple):
     is_own: bool = True
     without_core_s: float = 0.0
     width: int = 1
+    growing_s: float = 0.0
+
+    @property
+    def undisturbed_s(self) -> float:
+        return max(1e-6, self.took_s - self.without_core_s - self.growing_s)
 
 
 class PartChooser:
@@ -201,7 +207,7 @@ class PartChooser:
             is_whole = size == self.grid.items
             is_timed = timed.is_usual and timed.is_own and self.times.paused_s == paused_s
             is_timed &= is_whole or size in self.times.bases  # which a new size is not
-            timing = Timing(size, timed.width, max(1e-6, timed.took_s - timed.without_core_s))
+            timing = Timing(size, timed.width, timed.undisturbed_s)
             self.speedup.on_step(is_whole, timing if is_timed else None)
             self._plan_trial(share, now_s)
 

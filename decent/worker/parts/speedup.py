@@ -17,6 +17,8 @@ from decent.worker.parts.times import NOISE, RECENT, StepTimes
 FIRST_TRIAL_S = 5.0
 RARITY = 16
 """Trial k is made when training has taken RARITY·k² times the time that a trial costs."""
+URGENT_TRIALS = 3
+"""While there is no estimate, so many are made with k in place of k²."""
 QUICK_TRIALS = 6
 NEW_SHARE = 0.1
 """So many come sooner, as far as they cost less than this share of a new size."""
@@ -136,7 +138,11 @@ class Speedup:
         number = self.trials + 1
         if number <= QUICK_TRIALS and 0 < number * cost_s < NEW_SHARE * self._times.new_s:
             return True
-        return now_s - self._began_s > max(FIRST_TRIAL_S * number, RARITY * number**2 * cost_s)
+        interval_s = (now_s - self._began_s) / number
+        if interval_s <= max(FIRST_TRIAL_S, RARITY * cost_s):
+            return False
+        is_urgent = number <= URGENT_TRIALS and self.estimate(now_s) is None
+        return is_urgent or interval_s > RARITY * number * cost_s
 
     def estimate(self, now_s: float, padding: float = 1.0) -> tuple[float, float] | None:
         """Return the time so far, and the time alone; None if that is not known well enough.
