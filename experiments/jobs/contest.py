@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from jobs.runs import MACHINES, METHODS, Job, Run, execute
+from jobs.runs import DILOCOS, MACHINES, METHODS, Job, Run, execute
 from msgspec.structs import replace
 from race.ledger import Ledger, Result
 from race.losses import descend
@@ -39,7 +39,7 @@ class Contest:
 
     def together(self, run: Run) -> Result:
         """Return the result of a run on two machines. DiLoCo is tuned first."""
-        if run.contender == "diloco":
+        if run.contender in DILOCOS:
             run = self.tune_diloco(run)
         return self._result("decent" if run.contender in METHODS else "rival", run)
 
@@ -49,7 +49,7 @@ class Contest:
         half = replace(job, samples=job.samples // 2, held_out=job.held_out // 2)
 
         def loss(momentum: float, lr: float) -> float:
-            trial = Run(half, "diloco", self.tuning_seed, outer_lr=lr, outer_momentum=momentum)
+            trial = Run(half, run.contender, self.tuning_seed, outer_lr=lr, outer_momentum=momentum)
             return self._result("tuning", trial)["loss"]
 
         momentum = min(OUTER_LRS, key=lambda each: loss(each, OUTER_LRS[each]))

@@ -24,9 +24,12 @@ SCRIPTS = Path(__file__).resolve().parent / "scripts"
 MACHINES = 2
 EPOCHS = 2
 OUTER_STEPS = 4
-"""of DiLoCo, in the whole job"""
+"""of "diloco", in the whole job"""
+SHORT_PERIOD = 4
+"""the steps between two outer steps of "diloco-often", which must divide the job's steps"""
+DILOCOS = "diloco", "diloco-often"
 METHODS = {"default": [], "gossip": ["--averaging", "gossip"]}
-RIVALS = "fp16", "powersgd", "diloco"
+RIVALS = "fp16", "powersgd", *DILOCOS
 KEPT_BYTES = 4_000_000_000
 """glibc keeps freed memory, or each step would spend time on page faults"""
 POLL_S = 0.05
@@ -80,7 +83,8 @@ class Run(Frozen):
         if self.contender in RIVALS:
             ranks = ["RANK={me}", "WORLD_SIZE={n}", "LOCAL_RANK=0", "LOCAL_WORLD_SIZE=1"]
             place = ["MASTER_ADDR={first}", "MASTER_PORT=29500", "GLOO_SOCKET_IFNAME=eth0"]
-            outer = job.steps // OUTER_STEPS, self.outer_lr, self.outer_momentum
+            period = job.steps // OUTER_STEPS if self.contender == "diloco" else SHORT_PERIOD
+            outer = period, self.outer_lr, self.outer_momentum
             rival = [SCRIPTS / "rival.py", self.contender, *outer]
             return ["env", *ranks, *place, sys.executable, *map(str, rival), *script]
         return [sys.executable, *script]

@@ -17,7 +17,8 @@ NAMES = {
     "gossip": "decent, gossip",
     "fp16": "DDP, fp16",
     "powersgd": "PowerSGD",
-    "diloco": "DiLoCo",
+    "diloco": "DiLoCo, rarely",
+    "diloco-often": "DiLoCo, often",
 }
 BACKWARD_SHARE = 2 / 3
 """of a step, during which DDP can send"""
