@@ -123,7 +123,9 @@ def test_a_script_that_halves_its_batch_keeps_that_of_the_largest_card(
     assert project.run.summary["notices"] == []
     assert workers[0][-1]["saved"] == workers[1][-1]["saved"]
     assert [each[-2]["step"] for each in workers] == [99, 99]
-    last = [each[-2]["read"] for each in workers]
+    # A trial takes whole batches for up to two steps, which may be the last ones.
+    step = min((-2, -3, -4), key=lambda step: len(workers[0][step]["read"]))
+    last = [each[step]["read"] for each in workers]
     assert len({*last[0], *last[1]}) == 64
     assert all(1 < len(each) < 64 for each in last)
 
@@ -159,9 +161,10 @@ def test_a_trainer_that_finds_its_batch_size_takes_part(project: Project, full_a
     run = project.launch(script, 2)
     run.check_merged([0, 1])
     assert run.summary["notices"] == []
-    large, small = (notes_in(run.log(me))[-1] for me in (0, 1))
-    assert large["step"] == small["step"] == 79
-    assert large["size"] + small["size"] == 16
+    large, small = (notes_in(run.log(me)) for me in (0, 1))
+    assert large[-1]["step"] == small[-1]["step"] == 79
+    step = -2 if large[-1]["size"] == 16 else -1  # the last one may be a trial on a whole batch
+    assert large[step]["size"] + small[step]["size"] == 16
 
 
 def test_a_batch_that_all_scripts_halve_stays_halved(project: Project) -> None:
