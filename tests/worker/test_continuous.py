@@ -385,6 +385,27 @@ def test_a_held_change_is_compared_with_the_changes_that_a_peer_has_made_then(
     assert screen.decide(15, [peer(15, 0.06, 0.2)]) is decision
 
 
+@pytest.mark.parametrize("written", [False, True])
+@pytest.mark.parametrize(
+    ("size", "decision"), [(0.1, OutlierDecision.SEND), (1.0, OutlierDecision.HOLD)]
+)
+def test_steps_during_a_hold_are_not_taken_for_one_large_change(
+    size: float, decision: OutlierDecision, written: bool
+) -> None:
+    """A script that constrains its weights has written to them in every step."""
+
+    def peer(step: int, change: float) -> Any:
+        report = Report(0, step, change, change, written=written and step > 0)
+        return SimpleNamespace(report=report, recent=change, stage=Stage.TRAINING)
+
+    screen = OutlierScreen(1, pieces=1, allows_for_delays=True)
+    screen.measure(0, np.full(4, 0.1), norm=0.1, step=1, written=False, planned=1)
+    assert screen.decide(1, [peer(0, 0.0)]) is OutlierDecision.HOLD
+    assert screen.decide(15, [peer(15, 0.07)]) is OutlierDecision.SEND
+    screen.measure(0, np.full(4, 16 * size), norm=1.5, step=16, written=written, planned=1)
+    assert screen.decide(16, [peer(16, 0.07)]) is decision
+
+
 @pytest.mark.parametrize("first_s", [0.03, 0.06, 0.1, 0.2])
 def test_the_first_change_of_an_unchanged_script_is_not_held_until_a_heartbeat(
     first_s: float,

@@ -75,6 +75,7 @@ class OutlierScreen:
         self._recent_step = 0  # at which it was that large
         self._unsent = [UnsentChanges(0) for _ in range(pieces)]
         self._held_at: int | None = None
+        self._released_at = 0  # the step at which a held change was last accepted
         self._full_size = 0.0  # of the change that was measured last
 
     def start_again(self, step: int) -> None:
@@ -103,11 +104,13 @@ class OutlierScreen:
         estimate = _norm(sample - unsent.sample) * math.sqrt(difference.size / sample.size)
         distance = max(estimate, (length or _norm(difference)) - unsent.norm)
         steps = max(1, step - unsent.step)
+        # A write may be one jump. But steps pile up during a hold, whatever the script writes.
+        is_gradual = not written or unsent.step < self._released_at
         size = 0.0
         if distance > ROUNDING * norm:  # else the latest steps have not reached the communicator
             size = self.scale * distance / math.sqrt(difference.size * steps)
             unsent.step = step
-        lateness = max(1.0, steps / planned) if self._allows_for_delays and not written else 1.0
+        lateness = max(1.0, steps / planned) if self._allows_for_delays and is_gradual else 1.0
         self._full_size = size
         usual = max(self.usual, size) if lateness > 1 else self.usual
         size /= math.sqrt(lateness)
@@ -150,6 +153,7 @@ class OutlierScreen:
         # In the first rounds, one worker may have measured only pieces that hardly change.
         is_early = any(each.step <= LAG for each in reports)
         self.suspect = () if is_early else verdict.suspect
+        was_held = self.holds
         self.holds = own.worker in verdict.held
         if self.holds or own.worker in verdict.dropped:
             if self._held_at is None:
@@ -167,6 +171,8 @@ class OutlierScreen:
         writers = sum(map(has_replaced_values, [own, *others]))
         if has_replaced_values(own) and 2 * writers > len(others) + 1:
             return OutlierDecision.REPLACE
+        if was_held:
+            self._released_at = step
         self.usual = max(self.usual, self._full_size)
         self.recent = max(self.recent, self._full_size)
         return OutlierDecision.SEND
