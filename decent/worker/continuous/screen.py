@@ -104,7 +104,7 @@ class OutlierScreen:
         estimate = _norm(sample - unsent.sample) * math.sqrt(difference.size / sample.size)
         distance = max(estimate, (length or _norm(difference)) - unsent.norm)
         steps = max(1, step - unsent.step)
-        # A write may be one jump. But steps pile up during a hold, whatever the script writes.
+        # A script's write counts as one jump, unless this change has all the steps of a hold.
         is_gradual = not written or unsent.step < self._released_at
         size = 0.0
         if distance > ROUNDING * norm:  # else the latest steps have not reached the communicator

@@ -75,7 +75,7 @@ class Membership:
             theirs = hello.identity.get(name)
             if theirs != ours:
                 sides = [f"{theirs} at worker {hello.src}", f"{ours} at worker {me}"]
-                if hello.src < me:  # the message is the same, whoever greets first
+                if hello.src < me:  # always name the worker with the higher number first
                     sides.reverse()
                 problem = f"{name}: {', '.join(sides)}"
                 self.refuse(hello, problem)
