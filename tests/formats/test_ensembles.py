@@ -72,7 +72,10 @@ def test_it_is_shown_and_evaluated(stored: Stored, release: str, name: str) -> N
     assert all(0 < row["mean"] < 3 for row in report["rows"] if row["name"] != "ancestral")
     ensemble, dense = report["training"]
     assert ensemble["flops"] > 0
-    assert (dense["flops"], dense["title"]) == (None, "one model, unknown budget")
+    if release in RELEASES[6:]:
+        assert dense["flops"] > 0
+    else:
+        assert (dense["flops"], dense["title"]) == (None, "one model, unknown budget")
 
 
 @pytest.mark.real
