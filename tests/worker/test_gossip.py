@@ -215,6 +215,18 @@ def test_survivors_go_on_and_end_with_one_model() -> None:
     assert c.merges[0].among == (0, 3, 4, 5, 6)
 
 
+@pytest.mark.parametrize("at_s", [0.0, 5.0], ids=["never there", "killed"])
+def test_the_merge_survives_a_death_that_no_neighbour_reports(at_s: float) -> None:
+    graph = family("circulant", 12)
+    faults = [testing.kill(me, at_s=at_s) for me in (6, *graph.neighbours(6))]
+    c = gossip(graph, 10, faults=faults).run(400)
+    assert c.finished()
+    assert len(c.alive) == 7
+    for me in c.alive:
+        assert c.merges[me].among == tuple(c.alive)
+        assert np.array_equal(c.merges[me].result, c.merges[c.alive[0]].result)
+
+
 def test_a_worker_that_leaves_passes_on_its_last_step() -> None:
     c = gossip(family("ring", 3, rate=1e-9), 40).run(10.5)
     before = models(c)

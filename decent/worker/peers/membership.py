@@ -263,7 +263,8 @@ class Membership:
 
         Failing keeps an isolated worker from producing a second result.
         """
-        self.exchanges.abandon_all(peer, "the peer is dead")
+        if peer.id in self.peers:  # else it is a neighbour only in the tree of a mean
+            self.exchanges.abandon_all(peer, "the peer is dead")
         self.reductions.exclude({peer.id})
         if any(each.state != "dead" or each.has_sent_hello for each in self.peers.values()):
             return
