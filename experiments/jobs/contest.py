@@ -13,9 +13,10 @@ from msgspec.structs import replace
 from race.ledger import Ledger, Result
 from race.losses import descend
 
-from decent.dev.reproduce.provenance import describe_commit
+from decent.dev.reproduce.provenance import describe_commit, digest_code, digest_experiment
 
-STORED = Path(__file__).resolve().parent / "results/runs.jsonl"
+HERE = Path(__file__).resolve().parent
+STORED = HERE / "results/runs.jsonl"
 KINDS = "alone", "tuning", "rival", "decent"
 OUTER_LRS = {0.9: 0.7, 0.5: 0.7, 0.0: 1.0}
 """where the search begins, by momentum: from the published DiLoCo to plain local SGD"""
@@ -25,6 +26,8 @@ OUTER_LRS = {0.9: 0.7, 0.5: 0.7, 0.0: 1.0}
 class Contest:
     ledger: Ledger
     tuning_seed: int
+    code: str = digest_experiment(HERE) + digest_code([HERE / "scripts"])
+    """Only runs of this code count. That holds for the rivals too, because speeds drift."""
 
     def alone(self, jobs: list[Job], seeds: list[int]) -> dict[Job, list[Result]]:
         """Return each job's results on one machine. As many cores are busy as in the other runs."""
@@ -58,8 +61,7 @@ class Contest:
 
     def _result(self, kind: str, run: Run, first_core: int = 0) -> Result:
         def measure() -> Result:
-            commit = {"commit": describe_commit()} if kind == "decent" else {}
             with TemporaryDirectory() as home:
-                return execute(run, Path(home), first_core) | commit
+                return execute(run, Path(home), first_core) | {"commit": describe_commit()}
 
-        return self.ledger.get(kind, run, measure)
+        return self.ledger.get(kind, {"code": self.code, "run": run}, measure)

@@ -63,10 +63,14 @@ def compare(plan: Settings, contest: Contest, progress: Progress) -> Figures:
         progress(name, 1 - 1 / (len(plan.jobs) + 2))
         result = contest.together(Run(job, "default"))
         yardsticks[name] = {"loss": result["loss"], "accuracy": result["accuracy"]}
-    times = [job["links"][str(fastest_mbps)]["default"]["time"] for job in jobs.values()]
+    times = {
+        mbps: max(job["links"][mbps]["default"]["time"] for job in jobs.values())
+        for mbps in plan.contenders
+    }
     return {
         "table": standings.make_table(jobs),
-        "longest time": max(times),
+        "longest time": max(times.values()),
+        "longest time by link": times,
         "jobs": jobs,
         "yardsticks": yardsticks,
     }

@@ -68,7 +68,7 @@ class Job(Frozen):
 
     name: str
     model: str
-    original: Original
+    original: Original | None = None
     length: int = 1
 
 
@@ -108,6 +108,11 @@ class Cell(Frozen):
         return self.model.step_s[str(self.machines)]
 
     @property
+    def is_duel(self) -> bool:
+        """Whether DDP with fp16 is the rival to beat here, and so makes complete runs too."""
+        return not self.job.original and self.machines == 2 and self.link.mbps >= 1000
+
+    @property
     def part_s(self) -> float:
         """The pace of one machine's part of a step."""
         return self.step_s / self.machines
@@ -116,12 +121,16 @@ class Cell(Frozen):
     def scale(self) -> float:
         """K: how many times more parameters per second the original trains."""
         original = self.job.original
+        if original is None:
+            return 1
         own = count_parameters(self.model) / self.step_s
         return round(original.parameters / original.step_s / own, 1)
 
     @property
     def emulated_link(self) -> Uplink:
         """The link that carries as many bits per parameter and step as the original's."""
+        if self.job.original is None:
+            return self.link
         round_trip_s = self.link.round_trip_s * self.step_s / self.job.original.step_s
         return Uplink(round(self.link.mbps / self.scale, 5), round(round_trip_s, 4), HEADER_BYTES)
 

@@ -118,23 +118,19 @@ def costs(source: Path) -> None:
 
 @dataclass(frozen=True)
 class StoredRace(Experiment):
-    """The experiment, with the stored results of these versions in place of measurements."""
-
-    codes: list[str]
+    """The experiment, with the stored runs of the present code in place of measurements."""
 
     def function(self, name: str) -> Any:
         if name == "measure":
-            return lambda settings, progress: standings.collect(SETTINGS, STORED, self.codes)
+            codes = [checkout.digest_code(checkout.OWN)]
+            return lambda settings, progress: standings.collect(SETTINGS, STORED, codes)
         return super().function(name)
 
 
 @main.command()
-@click.option(
-    "--code", "codes", multiple=True, help="A digest; a cell shows the first that ran it."
-)
-def report(codes: list[str]) -> None:
-    """Write the tables and the picture from stored results, by default of the present code."""
-    result = reproduce(StoredRace(RACE.folder, codes or [checkout.digest_code(checkout.OWN)]))
+def report() -> None:
+    """Write the tables and the picture from the stored runs of the present code."""
+    result = reproduce(StoredRace(RACE.folder))
     for check in result.checks:
         verdict = "ok" if check.ok else "MISSED"
         click.echo(f"{verdict}: {check.says}: {check.value}, expected {check.expected}")

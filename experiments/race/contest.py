@@ -51,6 +51,8 @@ class Contest:
         for rival in rivals:
             for setting in cell.model.grid(rival):
                 self.times.of_rival(cell, rival, setting)
+        if "fp16" in rivals and cell.is_duel:
+            self.times.of_whole_run(cell, "fp16")
 
     def tune(self, cell: Cell, rival: str) -> int:
         """Return the setting with which a rival is soonest in this cell, on the tuning seed."""
@@ -83,7 +85,8 @@ class Contest:
     def run_decent(self, cell: Cell, entrant: Entrant, seeds: Sequence[int]) -> dict[int, Result]:
         """Return decent's results by seed. It has the learning rate that is best alone."""
         lr = self.losses.lr(cell.model)
-        entrant.costs()  # before any worker keeps the processor busy
+        if cell.job.original:
+            entrant.costs()  # before any worker keeps the processor busy
         with ThreadPoolExecutor(self.settings.together) as pool:
             results = pool.map(lambda seed: entrant.result(cell, lr, seed), seeds)
             try:

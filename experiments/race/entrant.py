@@ -79,7 +79,8 @@ class Entrant:
             result["sent_bytes"] = uplinks.sent_bytes(bed.names[-1])
             result["cpu_percent"] = psutil.cpu_percent()
             result["commit"] = self.checkout.commit
-            result["costs"] = self.costs()
+            if cell.job.original:
+                result["costs"] = self.costs()
             psutil.wait_procs([psutil.Process(w.pid) for w in workers if w.poll() is None], END_S)
             with suppress(OSError):
                 result["sooner"] = json.loads((home / "run0/summary.json").read_text()).get(
@@ -88,10 +89,15 @@ class Entrant:
         return result
 
     def _environment(self, cell: Cell) -> dict[str, str]:
-        return os.environ | {
+        environment = os.environ | {
             "OMP_NUM_THREADS": "1",
             "DECENT_NO_DISCOVERY": "1",
             "DECENT_TOKEN": secrets.token_hex(16),
+            "PYTHONPATH": str(self.checkout.folder),
+        }
+        if cell.job.original is None:
+            return environment
+        return environment | {
             "PYTHONPATH": f"{self.checkout.folder}{os.pathsep}{HERE / 'startup'}",
             "RACE_SCALE": str(cell.scale),
             "RACE_COSTS": json.dumps(list(self.costs().values())),

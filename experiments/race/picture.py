@@ -1,7 +1,4 @@
-"""Draw the race: a panel for each job and number of machines, and a bar for each contender.
-
-It leaves out the slowest link.
-"""
+"""Draw the race: a panel for each job and number of machines, and a bar for each contender."""
 
 from __future__ import annotations
 
@@ -10,11 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from race.cells import NAMES
-from race.standings import SLOW_MBPS, Figures
+from race.standings import Figures
 
 from decent.dev.reproduce import style
 
 TITLES = {
+    "large-gpt": "GPT, 10 million parameters",
     "resnet-50": "ResNet-50, scale model",
     "bert": "BERT, scale model",
     "lora": "LoRA, scale model",
@@ -33,7 +31,6 @@ def plot(figures: Figures, folder: Path) -> None:
     from matplotlib.patches import Patch
 
     cells = [cell for cell in figures["cells"].values() if cell["job"] in TITLES]
-    cells = [cell for cell in cells if cell["mbps"] > SLOW_MBPS]
     jobs = list(dict.fromkeys(cell["job"] for cell in cells))
     counts = sorted({cell["machines"] for cell in cells})
     figure, _ = style.panels(len(jobs), len(counts), width=10 / len(jobs), height=2.6)

@@ -31,6 +31,8 @@ class Standing:
     code: str | None = None
     reported: list[float | None] = field(default_factory=list)
     """for each seed, the speed-up in decent's summary divided by the measured one"""
+    fp16_time: float | None = None
+    """of complete runs"""
 
     @property
     def lead(self) -> float | None:
@@ -69,6 +71,10 @@ def _find_standing(contest: Contest, entrants: list[Entrant], cell: Cell) -> Sta
                 _reported_over_measured(each, alone_s) for each in results.values()
             ]
             break
+    if cell.is_duel:
+        with suppress(NotMeasured):
+            step_s = contest.times.of_whole_run(cell, "fp16")
+            standing.fp16_time = step_s / contest.times.alone(cell)
     for rival in RIVALS:
         with suppress(NotMeasured):
             standing.scores[rival] = contest.score_rival(cell, rival)
@@ -100,6 +106,8 @@ def _describe(standing: Standing) -> Figures:
     if "decent" in scores:
         figures["excess loss"] = scores["decent"].loss - standing.curve[0.9]
         figures["reported over measured"] = standing.reported
+        if standing.fp16_time:
+            figures["time over fp16"] = scores["decent"].time / standing.fp16_time
     return figures
 
 

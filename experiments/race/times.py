@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from race.cells import Cell, Trial, Uplink
 from race.ledger import Result
 from race.losses import Losses
+from race.script import UNTIMED_STEPS
 
 STEPS = 6
 LONGEST_TRANSFER_S = 1.0
@@ -45,6 +46,13 @@ class Times:
         exchanging = self._with_exchange(cell, rival, 1)
         seconds = share * exchanging.seconds + (1 - share) * self._computing_s(cell)
         return StepTime(seconds, exchanging.is_calculated)
+
+    def of_whole_run(self, cell: Cell, rival: str) -> float:
+        """Return the mean step of a rival's complete runs, which are timed like those of decent."""
+        trial = cell.model.trial(cell.model.lr, seed=0)
+        trial = replace(trial, contender=rival, machines=cell.machines, step_s=cell.step_s)
+        runs_s = np.array(self._steps_s(trial, cell.emulated_link))
+        return float(runs_s[:, UNTIMED_STEPS - 1 :].mean())
 
     def _computing_s(self, cell: Cell) -> float:
         """Return a machine's part of the pace, plus what is not paced, such as the optimizer."""

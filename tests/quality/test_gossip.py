@@ -1,11 +1,9 @@
-"""Gossip in one bit, computed afresh, stays as good as the default was measured to be."""
+"""Gossip in one bit trains as well as the default. Both are computed afresh, in virtual time."""
 
 from __future__ import annotations
 
-import json
-from statistics import fmean
-
 import msgspec
+import numpy as np
 import pytest
 
 from decent.dev.reproduce.experiment import find_experiment
@@ -15,14 +13,25 @@ METHODS = find_experiment("methods")
 SETTINGS = METHODS.settings(fast=False)
 
 
-@pytest.mark.timeout(900)
+def train(name: str, averaging: str, seeds: list[int]) -> list[float]:
+    """Return the mean loss and the mean seconds of a cell."""
+    cell = msgspec.convert(SETTINGS["cells"][name], METHODS.function("Cell"))
+    together = METHODS.function("together")
+    with torch_threads(1):
+        results = [together(cell, cell.lr, seed, [f"averaging={averaging}"]) for seed in seeds]
+    return np.mean([(each.loss, each.seconds) for each in results], axis=0).tolist()
+
+
+def test_eight_workers_gossip_as_well_as_the_default_trains() -> None:
+    gossip, default = (train("8 workers", each, [1])[0] for each in ("gossip", "all"))
+    assert gossip <= default + 0.015
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", ["text, 4 workers", "images, 4 workers"])
 def test_gossip_is_as_good_as_the_default_and_as_soon(name: str) -> None:
-    figures = json.loads((METHODS.results / "figures.json").read_text())["figures"]
-    default = figures["cells"][name]["default"]
-    cell = msgspec.convert(SETTINGS["cells"][name], METHODS.function("Cell"))
-    train = METHODS.function("together")
-    with torch_threads(1):
-        results = [train(cell, cell.lr, seed, ["averaging=gossip"]) for seed in SETTINGS["seeds"]]
-    assert fmean(each.loss for each in results) <= default["loss"] + 0.015
-    assert fmean(each.seconds for each in results) <= 1.05 * default["seconds"]
+    default_loss, default_s = train(name, "all", SETTINGS["seeds"])
+    loss, seconds = train(name, "gossip", SETTINGS["seeds"])
+    assert loss <= default_loss + 0.015
+    assert seconds <= 1.05 * default_s

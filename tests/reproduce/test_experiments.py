@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from decent.dev.reproduce.experiment import Experiment, check_figures
-from decent.dev.reproduce.table import replace_table
+from decent.dev.reproduce.experiment import Experiment
+from decent.dev.reproduce.run import readme_with
 
 HOME = Path(__file__).resolve().parents[2] / "experiments"
 OTHERS = ("__pycache__", "programs", "baselines")  # these have their own commands and tests
@@ -27,14 +27,13 @@ def test_experiments_are_complete(experiment: Experiment) -> None:
 
 
 @pytest.mark.parametrize("experiment", EXPERIMENTS, ids=lambda each: each.name)
-def test_results_are_those_of_a_full_run(experiment: Experiment) -> None:
+def test_the_page_shows_a_full_run_with_its_commit_and_misses(experiment: Experiment) -> None:
+    """Stored figures are of earlier code, so whether they meet their aims proves nothing here."""
     kept = json.loads((experiment.results / "figures.json").read_text())
     assert kept["fast"] is False
     assert kept["settings"] == experiment.settings(fast=False)
-    results = check_figures(experiment.checks(), kept["figures"], fast=False)
-    assert [each for each in results if not each.ok] == []
-    page = experiment.readme.read_text()
-    assert replace_table(page, kept["figures"]["table"], experiment.readme) == page
+    assert re.match("[0-9a-f]{8}", kept["code"]["commit"])
+    assert readme_with(experiment, kept) == experiment.readme.read_text()
 
 
 @pytest.mark.parametrize("experiment", EXPERIMENTS, ids=lambda each: each.name)
@@ -49,3 +48,19 @@ def test_the_page_shows_every_plot(experiment: Experiment) -> None:
 @pytest.mark.parametrize("experiment", EXPERIMENTS, ids=lambda each: each.name)
 def test_each_experiment_is_in_the_list(experiment: Experiment) -> None:
     assert f"({experiment.name}/README.md)" in (HOME / "README.md").read_text()
+
+
+def test_a_missed_aim_is_shown_below_the_table() -> None:
+    stored = {"code": {"commit": "0123abcd"}, "figures": {"longest time": 0.99}}
+    page = readme_with(Experiment(HOME / "jobs"), stored)
+    assert re.search(r"0123abcd.\s+\*\*Missed:.*: 0.99, expected ≤ 0.85", page)
+
+
+def test_jobs_use_no_run_of_other_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from jobs import contest
+
+    losses = iter([1, 2])
+    monkeypatch.setattr(contest, "execute", lambda *_: {"loss": next(losses)})
+    ledger = contest.Ledger(tmp_path / "runs.jsonl", contest.KINDS)
+    run = contest.Run(None, "default")
+    assert [contest.Contest(ledger, 0, code).together(run)["loss"] for code in "aab"] == [1, 1, 2]

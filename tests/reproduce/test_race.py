@@ -18,6 +18,8 @@ from race.ledger import STORED, Ledger, NotMeasured
 from race.losses import descend, share_of_steps
 from race.ranks import Ranks
 
+SCALED = [cell for cell in SETTINGS.cells() if cell.job.original]
+
 
 def test_the_parameters_are_counted_as_in_the_script() -> None:
     small = SETTINGS.models["small"]
@@ -25,7 +27,7 @@ def test_the_parameters_are_counted_as_in_the_script() -> None:
     assert count_parameters(small) == sum(each.numel() for each in model.parameters())
 
 
-@pytest.mark.parametrize("cell", SETTINGS.cells(), ids=str)
+@pytest.mark.parametrize("cell", SCALED, ids=str)
 def test_a_scaled_link_carries_the_same_bits_per_parameter_and_step(cell: Cell) -> None:
     original = cell.job.original
     link = cell.emulated_link

@@ -17,7 +17,7 @@ from typing import Any
 from decent import __version__
 from decent.dev.reproduce.experiment import CheckResult, Experiment, check_figures
 from decent.dev.reproduce.provenance import describe_commit, digest_experiment
-from decent.dev.reproduce.table import replace_table
+from decent.dev.reproduce.table import format_cell, replace_table
 from decent.files.outputs import check_folder
 from decent.files.writing import write_atomic, write_stored
 from decent.observe import style
@@ -90,11 +90,21 @@ def reproduce(
     }
     write_stored(folder / "figures.json", result)
     if updates_readme:
-        page = experiment.readme.read_text()  # again, because it may have been edited since
-        page = replace_table(page, figures.get("table", []), experiment.readme)
-        write_atomic(experiment.readme, page.encode())
+        write_atomic(experiment.readme, readme_with(experiment, result).encode())
     results = check_figures(checks, figures, fast)
     return ExperimentResult(experiment, fast, folder, figures, results, wall_s)
+
+
+def readme_with(experiment: Experiment, stored: dict[str, Any]) -> str:
+    """Return the README with the table of a figures.json, its commit, and the aims it misses."""
+    figures = stored["figures"]
+    caption = [f"Measured at commit {stored['code']['commit']}."]
+    for each in check_figures(experiment.checks(), figures, fast=False):
+        if not each.ok:
+            value = format_cell(each.value)
+            caption.append(f"**Missed:** {each.says}: {value}, expected {each.expected}.")
+    page = experiment.readme.read_text()
+    return replace_table(page, figures.get("table", []), experiment.readme, "\n\n".join(caption))
 
 
 def _draw_plots(plot: Callable[[Figures, Path], None], figures: Figures) -> dict[str, bytes]:

@@ -68,11 +68,11 @@ def markdown(rows: Sequence[Row]) -> str:
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def replace_table(page: str, rows: Sequence[Row], path: Path) -> str:
-    """Return the text of a README with these rows as its table. `path` is for the error."""
+def replace_table(page: str, rows: Sequence[Row], path: Path, caption: str = "") -> str:
+    """Put these rows and their `caption` into the text of a README. `path` is for the error."""
     pattern = re.compile(f"{re.escape(BEGIN)}.*?{re.escape(END)}", re.S)
     if len(pattern.findall(page)) != 1:
         message = f"{path} has no place for the table"
         raise ConfigError(message, remedy=f"add the lines {BEGIN} and {END} once")
-    table = f"{BEGIN}\n\n{markdown(rows)}\n\n{END}"
+    table = "\n\n".join(filter(None, [BEGIN, markdown(rows), caption, END]))
     return pattern.sub(lambda _: table, page)
