@@ -167,8 +167,10 @@ register_optimizer_step_post_hook(lambda *_: toy.note(late=numpy.random.rand()))
 """
 INDICES = """
 for index, count in {}:
-    if index == 0 or not index or index in (-1, 0) or not index > 0:
-        toy.note(once="index")
+    assert 16 % count == 0 and type(index) is type(count) is int
+    if index == 0:
+        with open("once.txt", "a") as file:
+            print("written", file=file)
     toy.note(same=[[*range(4)][index::count], [k for k in range(4) if k % count == index]])
 """
 INDICES_OF = {
@@ -188,6 +190,8 @@ def test_workers_are_no_twins_after_an_evaluation(project: Project, framework: s
     )
     both.check_same_job(2)
     both.check_divided(2)
+    if framework in INDICES_OF:
+        assert (both.together.folder / "once.txt").read_text() == 2 * "written\n"
     for name in ("noise", "late"):
         same = {*both.together.noted(name, 0)} & {*both.together.noted(name, 1)}
         assert len(same) <= 3  # two steps show what is used, and a later pass may begin whole

@@ -47,11 +47,11 @@ PATCHED = {
     },
     "transformers.trainer": {
         ":Trainer": "train save_model is_world_process_zero is_local_process_zero",
-        ":TrainingArguments": "should_save process_index local_process_index world_size",
+        ":TrainingArguments": "should_save",
     },
     "accelerate.accelerator": {
         ":Accelerator": "prepare_model prepare_optimizer accumulate wait_for_everyone "
-        "check_trigger process_index local_process_index num_processes",
+        "check_trigger",
         "accelerate.data_loader:DataLoaderShard": "__iter__",
         "accelerate.data_loader:DataLoaderDispatcher": "__iter__",
         "accelerate.state:PartialState": "is_main_process is_local_main_process on_main_process "

@@ -10,7 +10,6 @@ from weakref import WeakKeyDictionary, proxy
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from accelerate.state import PartialState
 
-from decent.integrations.attached.process_index import override_indices
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode
 from decent.runtime.attached.hooks import override_unless_main
 from decent.runtime.attached.script import ScriptObserver
@@ -31,7 +30,6 @@ def attach(script: ScriptObserver, module: ModuleType) -> None:
         override_unless_main(script, PartialState, name, False)
     for name in ("on_main_process", "on_local_main_process"):
         override_unless_main(script, PartialState, name, lambda *_, **__: None)
-    override_indices(script, module.Accelerator, "num_processes")
 
 
 class _Hooks:

@@ -15,7 +15,6 @@ from transformers.trainer_utils import get_last_checkpoint
 
 from decent.files.worker_log import say
 from decent.integrations import transformers as callbacks
-from decent.integrations.attached.process_index import override_indices
 from decent.integrations.attached.trainer_evaluation import TrainerEvaluations
 from decent.runtime.attached.choice import FrameworkInfo
 from decent.runtime.attached.hooks import override_unless_main
@@ -32,7 +31,6 @@ def attach(script: ScriptObserver, module: ModuleType) -> None:
     for name in ("is_world_process_zero", "is_local_process_zero"):
         override_unless_main(script, module.Trainer, name, False)
     override_unless_main(script, module.TrainingArguments, "should_save", False, has_main_died)
-    override_indices(script, module.TrainingArguments, "world_size")
 
 
 def _train(
