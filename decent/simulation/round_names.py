@@ -23,6 +23,8 @@ WITHOUT_GRAPH = (*ONLY_MEANS, "noloco", "epidemic")
 """methods in which any worker may meet any other"""
 WITHOUT_OPTIMIZER = ("tracking", "msda", "adom", "continuized")
 """methods with step sizes of their own"""
+WITH_TOP_K = ("dpsgd", "gossip_pga", "qgm", "tracking")
+"""methods that call `Problem.mix`, which alone can use the codec `topk`"""
 ON_TOPOLOGY = ("gossip", "msda", "adom", "continuized", "relay", "choco")
 """methods that use the edges of the topology; all others mix as `method.rounds` says"""
 

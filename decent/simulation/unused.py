@@ -178,13 +178,15 @@ def _unused_by_rounds(config: Config) -> Iterator[str]:
     yield from ("schedule.*", *RATES, "merge.of", "exchange.bits")
     if config.dynamics.name != "dadao":  # whose L gives the default learning rate
         yield "dynamics.*"
-    if is_import_path(config.method.name):  # the run observes what it uses
+    if is_import_path(config.method.name):  # it may declare its `unused_keys`
         yield "averaging"
         return
     if config.method.name in round_names.WITHOUT_OPTIMIZER:
         yield "optimizer.*"
     if config.method.name in round_names.ONLY_MEANS:
-        yield from ("exchange.share", "exchange.block")
+        yield "exchange.block"
+    if config.method.name not in round_names.WITH_TOP_K:
+        yield "exchange.share"
     if not round_names.uses_rounds_key(config):
         yield "method.rounds"
     graph = round_names.graph_of_method(config)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import time
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import numpy as np
@@ -23,7 +22,6 @@ from decent.simulation.simulated_run import Costs, Watch
 from decent.simulation.stacked_run import StackedRun
 from decent.topology import Topology, varying
 from decent.topology.edges import check_matrix_size
-from decent.topology.families import is_random
 from decent.topology.varying import Varying
 from decent.worker import codecs
 
@@ -85,20 +83,6 @@ def summarise_graph(config: Config, problem: Problem, models_per_step: float) ->
     }
 
 
-class WatchedProblem(Problem):
-    """A problem that notes which of its attributes a method has `asked` for."""
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        self.asked: set[str] = set()
-
-    def __getattribute__(self, name: str) -> Any:
-        attributes = super().__getattribute__("__dict__")
-        if "asked" in attributes:
-            attributes["asked"].add(name)
-        return super().__getattribute__(name)
-
-
 class RoundsRun(StackedRun):
     """A simulated run of a synchronous method such as D-PSGD, for `config.steps` steps per worker.
 
@@ -124,7 +108,7 @@ class RoundsRun(StackedRun):
         self.clocks = Clocks(config, self.topology)
         codec = codecs.get(**msgspec.structs.asdict(config.exchange))
         self.channel = SimulatedChannel(self.clocks, codec)
-        self.problem = WatchedProblem(
+        self.problem = Problem(
             self.objective,
             mixing_matrices(config, self.topology),
             self.topology,
@@ -180,24 +164,15 @@ class RoundsRun(StackedRun):
         return models / (self.latest.gradients or 1)
 
     def _unused_keys(self) -> list[str]:
-        """Return the keys for those parts of its problem that the method has never asked for."""
-        config = self.config
-        asked = self.problem.asked
-        mixing = config.method.rounds if "mixing" in asked else None
-        on_topology = "topology" in asked or mixing == "static"
-        graph = config.topology.name
-        is_used = {
-            "optimizer.*": self._uses_optimizer,
-            "task.lr": self._uses_optimizer or is_import_path(config.task.name),
-            "method.rounds": mixing is not None,
-            "topology.name": on_topology or graph == round_names.graph_of_method(config),
-            "topology.seed": mixing == "random_matching" or (on_topology and is_random(graph)),
-            "exchange.share": "mix" in asked,
-            "exchange.block": bool(asked & {"mix", "matrix", "swap"}),
-        }
+        """Return the keys without effect that do not follow from the configuration alone."""
+        keys = [*getattr(self.method, "unused_keys", ())]
+        if not self._uses_optimizer:
+            keys.append("optimizer.*")
+            if not is_import_path(self.config.task.name):
+                keys.append("task.lr")
         if hasattr(self.task, "objective"):
-            is_used |= {"batch_size": False, "simulation.device": False}
-        return [key for key, used in is_used.items() if not used]
+            keys += ["batch_size", "simulation.device"]
+        return keys
 
     @property
     def _bypasses(self) -> bool:

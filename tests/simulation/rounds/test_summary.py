@@ -73,6 +73,16 @@ def test_keys_that_a_method_has_not_used_are_named(tmp_path: Path, words: str, u
     assert [notice.removeprefix(NOTICE) for notice in notices] == [*filter(None, [unused])]
 
 
+def test_a_method_of_ones_own_declares_its_unused_keys(tmp_path: Path) -> None:
+    file = tmp_path / "own.py"
+    file.write_text(
+        "from decent.simulation.rounds.steps import LocalSGD\n"
+        "class Own(LocalSGD): unused_keys = ['topology.*']"
+    )
+    summary = simulate(tmp_path, f"method={file}:Own topology=star")
+    assert summary["notices"] == [f"{NOTICE}topology.name"]
+
+
 def test_an_averaging_that_the_method_does_not_have_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="the method 'dpsgd' has the averaging"):
         simulate(tmp_path, "method=dpsgd averaging=all")
