@@ -23,19 +23,8 @@ LOADER = "toy.loader('shuffled', 8)"
 SOURCES = """
 import os, random, secrets, tempfile, uuid, numpy as np, torch, toy
 
-def generator_of_torch():
-    generator = torch.Generator()
-    generator.seed()
-    return lambda: torch.rand((), generator=generator, dtype=torch.float64).item()
-
 MAKERS = {
     "default_rng": lambda: np.random.default_rng().random,
-    "RandomState": lambda: np.random.RandomState().rand,
-    "spawned": lambda: np.random.default_rng(np.random.SeedSequence().spawn(2)[1]).random,
-    "Philox": lambda: np.random.Generator(np.random.Philox()).random,
-    "SFC64": lambda: np.random.Generator(np.random.SFC64()).random,
-    "Random": lambda: random.Random().random,
-    "torch.Generator": generator_of_torch,
     "np.random.seed": lambda: (np.random.seed(), np.random.rand)[1],
     "random.seed": lambda: (random.seed(), random.random)[1],
     "torch.seed": lambda: (torch.seed(), lambda: torch.rand((), dtype=torch.float64).item())[1],
@@ -98,7 +87,7 @@ def test_splits_and_samplers_are_common_and_augmentations_are_not(project: Proje
     noted = both.together.noted
     assert run.summary["notices"] == []
     assert noted("split", 0) == noted("split", 1)
-    assert len({number for each, _ in noted("split", 0) for number in each.values()}) == 4 * 10
+    assert len({number for each, _ in noted("split", 0) for number in each.values()}) == 4 * 4
     for fold in range(4):
         epochs = [noted(f"epoch {fold} {epoch}") for epoch in (1, 2)]
         assert epochs[0] != epochs[1]
@@ -125,7 +114,7 @@ LEAKS = {
 SECRET_SPLIT = """
 import random, toy
 toy.Sums.pause_s = 0.005
-train = random.SystemRandom().sample(range(120), 96)
+train = random.Random().sample(range(120), 96)
 class Own:
     def __init__(self, chosen):
         self.rows = [*map(toy.rows().__getitem__, chosen)]
@@ -142,6 +131,12 @@ def test_a_split_that_cannot_be_seeded_is_named(project: Project, leak: str) -> 
     script = SECRET_SPLIT + changed(PLAIN, LOADER, f"toy.data.DataLoader({LEAKS[leak]})")
     notices = Comparison(project, script).run_together(2).summary["notices"]
     assert (agreement.OTHER_BATCH if leak == "a sampler" else agreement.OTHER_DATA) in notices
+
+
+@pytest.mark.real
+def test_data_that_cannot_be_compared_are_named(project: Project) -> None:
+    script = changed(PLAIN, LOADER, "[*toy.loader('in order', 8)]")
+    assert agreement.DATA_UNSEEN in Comparison(project, script).run_together(2).log(0)
 
 
 @pytest.mark.real
@@ -211,21 +206,26 @@ def test_numbers_that_are_drawn_between_a_step_and_a_sampler_differ(project: Pro
 
 
 IN_ONE_PROCESS = """
-import multiprocessing, pickle, sys
+import copy, multiprocessing, pickle, sys
 from decent.runtime.shared import patching
 from decent.runtime.training_process import unseeded
-sys.path += ["site-packages", "."]
 unseeded.install(7)
 assert not patching.missing
 
 def after_restart(function):
     unseeded.SEEDS.restart(7)
-    np.random.seed(7)  # without a seed, it keeps its place in the state
     return function()
 
 assert after_restart(draw) == after_restart(draw)
-assert after_restart(lambda: __import__("library").name) != after_restart(MAKERS["Random"])()
-assert after_restart(lambda: __import__("own").name) == after_restart(MAKERS["Random"])()
+assert after_restart(draw) == after_restart(lambda: np.random.RandomState(42) and draw())
+
+def seeded():
+    return [random.Random(42), np.random.default_rng(42), np.random.RandomState(42)]
+
+copies = copy.deepcopy(seeded())
+unseeded.CREATED.update()
+unseeded.CREATED.reseed()
+assert [each.random() for each in copies] == [each.random() for each in seeded()]
 
 if "fork" in multiprocessing.get_all_start_methods():
     def in_fork():
@@ -234,7 +234,7 @@ if "fork" in multiprocessing.get_all_start_methods():
     first, second = after_restart(lambda: [in_fork(), in_fork()])
     assert first != second and first == after_restart(in_fork)
 
-saved = torch.Generator(), torch.seed, random.seed, random.Random(), np.random.default_rng()
+saved = torch.Generator(), torch.seed, random.seed, np.random.default_rng, np.random.default_rng()
 assert b"decent" not in pickle.dumps(saved)
 
 def with_opacus():
@@ -248,11 +248,8 @@ assert not after_restart(with_opacus) & after_restart(with_opacus)
 """
 
 
-def test_libraries_forks_and_private_noise(tmp_path: Path) -> None:
-    (tmp_path / "site-packages").mkdir()
+def test_seeded_generators_forks_and_private_noise(tmp_path: Path) -> None:
     (tmp_path / "opacus.py").touch()
-    for file in ("site-packages/library.py", "own.py"):
-        (tmp_path / file).write_text("import random\nname = random.Random().random()")
     script = changed(SOURCES, ", toy", "") + IN_ONE_PROCESS
     subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True, timeout=300)
 

@@ -29,6 +29,10 @@ OTHER_DATA = (
     "each worker trains on the others' validation samples, and validation results are too good. "
     "Give the split a fixed seed. If the data are meant to differ, use --set work.data=private"
 )
+DATA_UNSEEN = (
+    "decent cannot compare the workers' training sets. If the script splits its data at random, "
+    "give that split a fixed seed"
+)
 SAME_BATCH = (
     "the workers train on the same samples, so the further ones do not help. Load the batches with "
     "a DataLoader, or draw them with the global generator of torch, NumPy or random"

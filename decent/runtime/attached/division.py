@@ -197,6 +197,9 @@ class StepDivision:
             self._gossip.set_data(fingerprint(sources[0].dataset))
             if self._world.config.work.data != "private":
                 self._data_digest = fingerprint_of_attributes(sources[0].dataset)
+        is_private = self.has_privacy or self._world.config.work.data == "private"
+        if self._world.n > 1 and not (is_private or self._data_digest):
+            self._say_once(agreement.DATA_UNSEEN)
 
     @property
     def _lacks_memory(self) -> bool:

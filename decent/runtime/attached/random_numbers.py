@@ -76,7 +76,7 @@ def draws_only_at_start(sampler: object) -> bool:
         sampler = sampler.sampler
     generator = getattr(sampler, "generator", None)
     is_plain = type(sampler) in PLAIN_SAMPLERS
-    return is_plain and generator is not torch.default_generator and generator not in CREATED
+    return is_plain and generator is not torch.default_generator
 
 
 class RandomStream:
@@ -231,7 +231,8 @@ class SeedLoaderProcess:
 
     worker: int
     of_script: Callable[[int], None] | None
-    unseeded: list[Any] = field(default_factory=CREATED.find)  # pickled along with the data set
+    unseeded: Collection[Any] = field(default_factory=CREATED.latest.copy)
+    """pickled along with the data set"""
 
     def __call__(self, number: int) -> None:
         info: Any = data.get_worker_info()
