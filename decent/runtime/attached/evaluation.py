@@ -21,6 +21,7 @@ import safetensors.torch
 from safetensors import SafetensorError
 from torch import Tensor
 
+from decent.model.memory import digest_tensors, has_storage
 from decent.runtime.attached.random_numbers import GENERATORS
 from decent.runtime.training_process.first_batch import batch_digest
 from decent.runtime.training_process.session import PeerSession
@@ -30,8 +31,6 @@ from decent.worker.parts.slices import BatchSlice
 Batch = Mapping[str, Any]
 Compute = Callable[[Batch], Any]
 """returns tensors and plain values, in tuples and lists"""
-MODEL_VALUES = 1024
-"""of each tensor, by which models are compared"""
 ANNOUNCEMENT = b"\0"
 TENSOR, TUPLE = 1, 2
 """extension types of MessagePack"""
@@ -43,12 +42,13 @@ class DividedEvaluation:
     def __init__(
         self, session: PeerSession, peers: list[int], model: list[Tensor], label: str
     ) -> None:
-        self.saved_s = 0.0
+        start_s = time.perf_counter()
+        self._prefix = f"{label} {digest_tensors(*filter(has_storage, model)).hex()}"
+        self.saved_s = start_s - time.perf_counter()
         """an estimate of the time that this has saved; negative if it has cost time"""
         self._session = session
         self._peers = peers
         self._device = model[0].device
-        self._prefix = f"{label} {batch_digest(model, MODEL_VALUES)}"
         self._results: dict[int, bytes] = {}
         self._own: list[int] = []  # the names of those that were computed here
         self._own_bytes = 0

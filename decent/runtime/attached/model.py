@@ -76,6 +76,12 @@ class ScriptModel:
         """The script's modules that still exist."""
         return [module for each in self.references if (module := each()) is not None]
 
+    @property
+    def tensors(self) -> list[Tensor]:
+        """The learnable parameters, and then the frozen ones and the buffers."""
+        found = (each for top in self.modules for each in (*top.parameters(), *top.buffers()))
+        return [*self.learnable, *(each for each in found if id(each) not in self._ids)]
+
     def _learnable_ids_in(self, module: nn.Module) -> set[int]:
         return self._ids & {id(each) for each in module.parameters()}
 

@@ -446,9 +446,7 @@ class ScriptTraining:
         """Return an evaluation of the script's present model, together with the peers."""
         session = self.gossip.peer_session
         assert session is not None
-        buffers = [each for module in self.model.modules for each in module.buffers()]
-        tensors = [*self.model.learnable, *buffers]
-        return DividedEvaluation(session, [*self._positions.peers], tensors, label)
+        return DividedEvaluation(session, [*self._positions.peers], self.model.tensors, label)
 
     # meetings, and the end
 
