@@ -196,7 +196,7 @@ BY_MODULE: dict[str, dict[str, str]] = {
     "model.devices": {"most_precise": "most_precise_dtype"},
     "model.inventory": {"Inventory": "ParameterInventory"},
     "model.low_rank": {"Change": "LowRankUpdate", "widen": "pad_to_rank"},
-    "model.memory": {"SomeValues": "SampledValues", "local_part": "local_shard"},
+    "model.memory": {"local_part": "local_shard"},
     "model.modules": {"plain_name": "without_wrapper_prefix"},
     "model.norms": {"leading_vectors": "leading_singular_vectors"},
     "model.vector": {"bind": "bind_to_vector", "learnable": "learnable_parameters"},
@@ -522,10 +522,6 @@ BY_CLASS: dict[str, dict[str, str]] = {
         "follow": "move_to_step",
     },
     "runtime.training_process.schedulers:SyncedScheduler": {"follow": "move_to_step"},
-    "runtime.training_process.script_writes:ScriptWrites": {
-        "remember": "take_baseline",
-        "take": "pop_modified_indices",
-    },
     "runtime.training_process.session:PeerSession": {
         "lead": "leader_progress",
         "rough_mean": "low_precision_mean",

@@ -1,11 +1,10 @@
-"""Inspect the memory of tensors: whether it is shared, held by this process, or has changed."""
+"""Inspect the memory of tensors: whether it is shared, or held by this process."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from types import SimpleNamespace
 from typing import Any
-from weakref import ref
 
 import numpy as np
 import torch
@@ -13,9 +12,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from decent.files import digests
-
-INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-"""by their size in bytes"""
 
 
 def local_shard(tensor: Tensor) -> Tensor:
@@ -43,47 +39,6 @@ def digest_tensors(*tensors: Tensor) -> bytes:
     """Return a digest of the bits of these tensors, 16 bytes."""
     flat = (tensor.detach().cpu().contiguous().reshape(-1) for tensor in tensors)
     return digests.digest_of(each.view(torch.uint8).numpy().data for each in flat)
-
-
-class SampledValues:
-    """Keeps a few values of each tensor, and does not keep the tensors from being freed."""
-
-    COUNT = 64
-
-    def __init__(self, tensors: Sequence[Tensor]) -> None:
-        self._samples = [(ref(each), self._sample(each)) for each in tensors]
-
-    def _sample(self, tensor: Tensor) -> Tensor:
-        flat = local_shard(tensor).detach().reshape(-1)
-        return flat[:: len(flat) // self.COUNT | 1].to("cpu", copy=True)
-
-    def have_changed(self) -> bool:
-        """Return whether a sampled value has changed. A new dtype or device does not count."""
-        return bool(self.distance())
-
-    def distance(self) -> float | None:
-        """Estimate the change's norm, relative to that of the tensors; None if all are freed."""
-        change = 0.0
-        norm = 0.0
-        is_known = False
-        for reference, before in self._samples:
-            tensor = reference()
-            if tensor is None or tensor.is_meta or not len(before):
-                continue
-            is_known = True
-            now = self._sample(tensor)
-            if now.shape != before.shape:
-                return 1.0
-            difference = (now.double() - before.to(now.dtype).double()).nan_to_num(1.0, 1.0, 1.0)
-            change += tensor.numel() * difference.square().mean().item()
-            norm += tensor.numel() * before.double().square().mean().item()
-        return (change / (norm or change or 1.0)) ** 0.5 if is_known else None
-
-
-def checksums(tensors: Sequence[Tensor]) -> list[Tensor]:
-    """Return the sum of the bits of each tensor, on its device. That does not wait for a GPU."""
-    plain = (local_shard(each).detach().as_subclass(Tensor) for each in tensors)
-    return [each.view(INTEGERS[each.element_size()]).sum(dtype=torch.int32) for each in plain]
 
 
 def memory_view(tensor: Tensor) -> tuple[object, ...]:

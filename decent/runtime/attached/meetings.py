@@ -17,13 +17,12 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from decent.model.changes import Snapshot, checksum
 from decent.model.device_copies import LateReader
-from decent.model.memory import SampledValues, checksums
-from decent.runtime.attached.model import ParameterSample, ScriptModel
+from decent.runtime.attached.model import ScriptModel
 from decent.runtime.shared.waiting import Reminder, name_workers
 from decent.runtime.training_process.session import PeerSession
 from decent.runtime.world import here
@@ -69,13 +68,13 @@ class ModelSyncPoints:
         self._is_flushed = False  # after this step
         self._has_waited = False
         self._anchors: list[tuple[dict[str, Any], Tensor]] = []
-        self._values = ParameterSample(self._learnable)
-        self._checksums: list[Tensor] = []  # after the latest step, if it is checked
+        self._values = Snapshot.of_few(self._learnable)
+        self._checksums: Snapshot | None = None  # after the latest step, if it is checked
         self._has_changed: Tensor | None = None  # the result of the latest check, on the device
         self._reader = LateReader()
         self.is_constrained = False
         """whether the script has changed its weights after the latest step that was checked"""
-        self.common_values: SampledValues | None = None
+        self.common_values: Snapshot | None = None
         """of the common model while the script has it, which is until the next step"""
 
     @property
@@ -100,10 +99,8 @@ class ModelSyncPoints:
 
     def before_step(self) -> None:
         """Restore the local changes that were set aside when the common model was loaded."""
-        if self._checksums:
-            now = checksums(self._learnable)
-            both = torch.stack([each.to(now[0].device) for each in (*now, *self._checksums)])
-            self._has_changed = torch.ne(*both.chunk(2)).any()
+        if self._checksums is not None:
+            self._has_changed = self._checksums.differs()
         if self._has_changed is not None:
             self.is_constrained = bool(self._reader.read(self._has_changed))
         # A further optimizer's step is not counted, so the script may need the same mean after it.
@@ -118,8 +115,8 @@ class ModelSyncPoints:
         self._step = step
         self._is_flushed = False
         self._has_waited = False
-        self._values = ParameterSample(self._learnable)
-        self._checksums = checksums(self._learnable) if step % CHECK_EVERY == 2 else []
+        self._values = Snapshot.of_few(self._learnable)
+        self._checksums = Snapshot(self._learnable, checksum) if step % CHECK_EVERY == 2 else None
 
     @property
     def _flush_timeout_s(self) -> float:
@@ -135,9 +132,9 @@ class ModelSyncPoints:
         """Start sending this worker's unsent changes to the peers, without waiting."""
         if not self._is_flushed and self.is_model_unchanged():
             self._is_flushed = True
-            self._checksums = []
+            self._checksums = None
             self._session.flush(self._flush_timeout_s, self._overtime_s)
-            self._values = ParameterSample(self._learnable)
+            self._values = Snapshot.of_few(self._learnable)
 
     def sync_with_peers(self, saves: bool, is_likely: bool) -> None:
         """Wait for the peers' changes and load the common model, if the time budget allows it.
@@ -160,7 +157,7 @@ class ModelSyncPoints:
             self._spent_s += time.perf_counter() - start_s - excused_s
             return
         self._session.take_common_model()
-        self.common_values = SampledValues(self._learnable)
+        self.common_values = Snapshot(self._learnable, is_weak=True)
         self._anchors = pin_schedule_free_weights(self._optimizers)
         self._spent_s += time.perf_counter() - start_s - excused_s
 

@@ -11,15 +11,12 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any
 from weakref import WeakSet, ref
 
-import torch
 from torch import Tensor, jit, nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 from torch.optim import Optimizer
 
 WRAPPERS = {"OptimizedModule": "_orig_mod", "_FabricModule": "module"}
 """classes of torch.compile and of Fabric → the attribute with the model that they wrap"""
-WATCHED = 8
-"""parameters that show whether the script has written to the model"""
 _outlines = WeakSet[nn.Module]()
 
 
@@ -27,24 +24,6 @@ def optimized_parameters(optimizers: Iterable[Optimizer]) -> list[Tensor]:
     """Return what these optimizers update, each tensor once."""
     groups = (group for optimizer in optimizers for group in optimizer.param_groups)
     return [*{id(each): each for group in groups for each in group["params"]}.values()]
-
-
-class ParameterSample:
-    """A copy of a few values of the `parameters`. Taking it does not wait for a GPU."""
-
-    def __init__(self, parameters: Sequence[Tensor]) -> None:
-        self._watched = parameters[:: max(1, len(parameters) // WATCHED)]
-        self._values = self._read()
-
-    def _read(self) -> list[Tensor]:
-        flat = [each.detach().reshape(-1) for each in self._watched]
-        return [each[:: len(each) // 16 | 1].clone() for each in flat]
-
-    def has_changed(self) -> bool:
-        return not all(
-            (now.dtype, now.device) == (then.dtype, then.device) and torch.equal(now, then)
-            for now, then in zip(self._read(), self._values, strict=True)
-        )
 
 
 class ScriptModel:

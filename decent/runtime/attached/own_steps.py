@@ -11,8 +11,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from decent.model.changes import Snapshot
 from decent.runtime.attached.losses import graph
-from decent.runtime.attached.model import ParameterSample, ScriptModel, optimized_parameters
+from decent.runtime.attached.model import ScriptModel, optimized_parameters
 
 PATIENCE_S = 5.0
 PATIENCE_CALLS = 16
@@ -48,7 +49,7 @@ class OwnSteps:
         self._due_in: int | None = None  # the thread of a backward pass that is not counted yet
         self._optimizers = optimizers
         self._leaves: list[Tensor] = []  # of the latest loss, unless `optimizer` has them
-        self._sample: ParameterSample | None = None
+        self._sample: Snapshot | None = None
         self._before: list[Tensor] = []  # the parameters, during a step that is skipped
         self._calls = 0
         self._first_s = 0.0
@@ -79,14 +80,14 @@ class OwnSteps:
             self._leaves = [each for each in leaves if isinstance(each, nn.Parameter)]
             if not (self._leaves or self._has_seen_step):  # later, they are inputs for a test
                 self._leaves = leaves
-        self._sample = ParameterSample(self._leaves or [p for p in known if p.requires_grad])
+        self._sample = Snapshot.of_few(self._leaves or [p for p in known if p.requires_grad])
 
     def after_backward(self, has_new_batch: bool) -> None:
         """Expect a step. Count the previous one, unless a loader's new batch has done that."""
         if not has_new_batch:
             self.count_step(is_training_pass=False)
             if self._sample is None:
-                self._sample = ParameterSample(self._parameters())
+                self._sample = Snapshot.of_few(self._parameters())
         self._due_in = threading.get_ident()
 
     def _parameters(self) -> list[Tensor]:

@@ -28,7 +28,7 @@ from decent.files.records import PartLimits, SpeedupEstimate
 from decent.files.run_folder import RunFolder
 from decent.files.script_logs import ResumedLogs
 from decent.files.worker_log import say
-from decent.model.memory import SampledValues
+from decent.model.changes import Snapshot
 from decent.runtime.attached import limits
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode
 from decent.runtime.attached.files import OwnFiles
@@ -76,7 +76,7 @@ class ScriptObserver:
         self._logs = None
         if world.folder is not None and is_main():
             self._logs = ResumedLogs(RunFolder(world.folder).worker(world.me))
-        self._merged_values: SampledValues | None = None  # of the latest training
+        self._merged_values: Snapshot | None = None  # of the latest training
         self._gain: Gain | None = None  # likewise
         self._start_s: float | None = None  # see `SpeedupEstimate`
         self._pid = os.getpid()

@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from decent.files.worker_log import say
-from decent.model.memory import SampledValues
+from decent.model.changes import Snapshot
 from decent.model.modules import unfrozen
 from decent.runtime.attached import agreement
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode
@@ -81,7 +81,7 @@ class ScriptTraining:
         self.is_merged = False
         self.is_over = False
         """whether it was merged before the script's last step; later steps do nothing"""
-        self.merged_values: SampledValues | None = None
+        self.merged_values: Snapshot | None = None
         """None before the merge, and if the script has ended with just its worker's last step"""
         self.gradient_factor = 1.0
         """makes up for accumulated batches that were left out"""
@@ -518,7 +518,7 @@ class ScriptTraining:
             with self._timing_peer_wait():
                 meetings.end()  # so the script keeps what it has tested and saved
         self._merge(stays_connected)
-        self.merged_values = SampledValues(self.model.learnable)
+        self.merged_values = Snapshot(self.model.learnable, is_weak=True)
         pin_schedule_free_weights(self.optimizers)
         say(f"worker {self._world.me}: the script has the merged model from here on")
 
@@ -552,7 +552,7 @@ class ScriptTraining:
         self._merge()
         self.merged_values = self._meetings.common_values if self._meetings else None
         if self.merged_values is None and is_changed:
-            self.merged_values = SampledValues(learnable)
+            self.merged_values = Snapshot(learnable, is_weak=True)
         for parameter, values in zip(learnable, own, strict=True):
             parameter.data = values
 

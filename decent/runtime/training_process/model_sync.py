@@ -44,11 +44,11 @@ import torch
 from torch import Tensor, nn
 
 from decent.errors import ModelError
+from decent.model.changes import Snapshot, view_on_cpu
 from decent.model.inventory import ParameterInventory
 from decent.model.vector import check_finite
 from decent.runtime.shared.earlier_values import CODED, LISTED, MIXED, NOTHING
 from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training_process.script_writes import ScriptWrites
 from decent.worker.continuous import dense
 
 Vector = np.ndarray[Any, Any]
@@ -181,7 +181,7 @@ class ModelSync:
         """whether it has used the time that synchronising may take, which then covers the copy"""
         self._lr_factor = 1.0
         """that of the shared state at the last synchronisation"""
-        self._writes: ScriptWrites | None = None
+        self._writes: Snapshot | None = None
         self._written = np.zeros(len(shared.copied), bool)
         """the chunks to which the script has written since they were copied to the vector"""
 
@@ -205,8 +205,12 @@ class ModelSync:
             self._shared.earlier.set_storage_mode(CODED)
 
     def watch_writes(self) -> None:
-        """Start reporting parameter writes outside of optimizer steps to the communicator."""
-        self._writes = ScriptWrites(self._ordered)
+        """Start reporting parameter writes outside of optimizer steps to the communicator.
+
+        An outer step continues in the direction in which the parameters have moved. That is wrong
+        for loaded, pruned or clamped values.
+        """
+        self._writes = Snapshot(self._ordered, view_on_cpu)
 
     @property
     def copied_step(self) -> int:
@@ -226,7 +230,7 @@ class ModelSync:
     def before_optimizer(self) -> None:
         """Record which parameters the script has modified outside of optimizer steps."""
         if self._writes is not None:
-            self._writes.check()
+            self._note_written(self._writes.written())
 
     def after_optimizer(self, is_last: bool) -> None:
         """Record an optimizer step; after the last optimizer's, apply the peers' updates."""
@@ -234,7 +238,7 @@ class ModelSync:
         if is_needed and not self._closed and os.getpid() == self._pid:
             self._apply_peer_changes()
         if self._writes is not None:
-            self._writes.take_baseline()
+            self._writes.renew()
 
     @contextmanager
     def changing_model(self) -> Iterator[None]:
@@ -242,10 +246,9 @@ class ModelSync:
         if self._writes is None:
             yield
             return
-        self._writes.check()
-        self._note_written(self._writes.pop_modified_indices())
+        self._note_written(self._writes.written())
         yield
-        self._writes.take_baseline()
+        self._writes.renew()
 
     def _note_written(self, numbers: set[int]) -> None:
         for number in numbers:
@@ -352,8 +355,6 @@ class ModelSync:
         self._corrected = True
         if self._is_correction_due():
             self._in_turn = True
-            if self._writes is not None:
-                self._note_written(self._writes.pop_modified_indices())
             self._synchronise(np.zeros(len(self._written), bool), self._shared.steps)
 
     def _is_correction_due(self) -> bool:
