@@ -58,6 +58,8 @@ class Task(Protocol):
                                 of this worker, and the number of predictions. At the end of a run,
                                 all workers' models are compared on the held-out data of all.
                                 The attribute `loss_unit` names the unit, such as "nats per token"
+
+    The attribute `least_step_s` slows the steps of a real run down to that time.
     """
 
     @property

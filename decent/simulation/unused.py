@@ -142,7 +142,7 @@ def _unused_by_simulation(config: Config, topology: Topology) -> Iterator[str]:
     method = config.method.name
     used = ("threads", "device", *RUNTIME_OF_NETWORK) if method == "network" else ("threads",)
     yield from (f"runtime.{key}" for key in config.runtime.__struct_fields__ if key not in used)
-    yield "merge.base"
+    yield from ("merge.base", "task.least_step_s")
     if method == "network":
         yield from ("simulation.replicas", "simulation.device")
     if method == "ideal":

@@ -250,11 +250,6 @@ class Worker:
         return self.agenda.next_time
 
     @property
-    def local_mean_step(self) -> int:
-        """The step at which an open whole mean began, if it needs no link; else 0."""
-        return 0 if isinstance(self.means, ContinuousMeans) else self.means.local_mean_step
-
-    @property
     def progress(self) -> float | None:
         """The fraction of the planned steps that is done, or None without a plan."""
         return None if not self.steps else min(1.0, self.run_progress.step / self.steps)

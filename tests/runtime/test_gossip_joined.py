@@ -20,10 +20,8 @@ from torch import nn
 from decent.config import Config, RuntimeTable
 from decent.errors import CommunicatorError, ConfigError, ModelError, PeerRefused
 from decent.files.writing import read_json
-from decent.runtime.shared import pacing
 from decent.runtime.training_process.gossip import Gossip
 from decent.runtime.world import World
-from decent.system import FAST_PATHS
 from decent.topology import family
 from runtime.nodes import until
 
@@ -233,14 +231,3 @@ def test_close_ends_all_processes(pair: Pair) -> None:
     until(lambda: all(process.poll() is not None for process in processes), "both have ended")
     assert [process.poll() for process in processes] == [0, 0]
     assert not gossips[0]._state.checkpointer._optimizers[0]._optimizer_step_pre_hooks
-
-
-@pytest.mark.skipif(not FAST_PATHS, reason="no anonymous shared memory")
-def test_a_worker_with_short_steps_waits_for_one_that_has_not_begun(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(pacing, "ORDINARY_S", 60.0)  # steps are short on any machine
-    first, _ = pair.join()
-    began_s = time.perf_counter()
-    train(first, pacing.LEAD + 1, 0.0)
-    assert time.perf_counter() - began_s >= pacing.PAUSE_S

@@ -217,7 +217,6 @@ class Communicator:
         self._flush()
         self._report_to_training(now_s)
         self.shared.wake_step = min(self.worker.wake_step(), self._drift.at)
-        self.shared.mean_step = self.worker.local_mean_step
         self.shared.cut_step = self.worker.checkpoint_step
         self._demand.schedule_next_copy()
 

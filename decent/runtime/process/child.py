@@ -35,6 +35,7 @@ from decent.inputs import credentials, finder
 from decent.inputs.script import IN_WORKER
 from decent.learning import Trainer
 from decent.learning.held_out import compares_models
+from decent.learning.step_timer import StepTimer
 from decent.learning.task import complete_config
 from decent.runtime import world
 from decent.runtime.process import attaching, communicator_main, opened_files, reports
@@ -186,11 +187,13 @@ def _local_steps(
             trainer.skip(gossip.steps)  # not 0 if it has taken over a neighbour's model
         curve = CurveRecorder(trainer, config, steps, gossip.sent_bytes, gossip.exchanges)
         curve.begin(gossip.steps, gossip.own_steps)
+        timer = StepTimer(trainer.task, gossip.steps)
         for step in gossip.range():
             trainer.steps = step
             loss = trainer.step()
             gossip.step(loss=loss)
             curve.after_step(gossip.steps, loss)
+            timer.wait_after(gossip.steps)
         yield gossip, curve
 
 

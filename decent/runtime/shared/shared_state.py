@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import math
 import mmap
-import os
 from collections.abc import Sequence
 from typing import Any
 
@@ -50,40 +49,6 @@ class SharedInteger:
         shared.integers[self._index] = math.ceil(min(value, NEVER))
 
 
-class Pace:
-    """How far and how fast a worker trains, in page 0 of its shared `memory`.
-
-    Training writes it, and the workers of the same machine read it (see `pacing`).
-    """
-
-    def __init__(self, memory: mmap.mmap) -> None:
-        self._values = np.frombuffer(memory, np.float64, 4, offset=976)
-
-    def publish(self, steps: int, stepped_s: float, shortest_s: float) -> None:
-        """Write the pace of the calling process."""
-        self._values[:] = os.getpid(), steps, stepped_s, shortest_s
-
-    @property
-    def pid(self) -> int:
-        """The id of the training process."""
-        return int(self._values[0])
-
-    @property
-    def steps(self) -> int:
-        """The steps of the run that are done or were skipped."""
-        return int(self._values[1])
-
-    @property
-    def stepped_s(self) -> float:
-        """The time of the latest step, by `time.perf_counter`."""
-        return float(self._values[2])
-
-    @property
-    def shortest_s(self) -> float:
-        """The duration of the shortest recent step, without its wait."""
-        return float(self._values[3])
-
-
 class SharedState:
     """The memory that training shares with its communicator: parameters, counters and flags.
 
@@ -113,8 +78,6 @@ class SharedState:
     """local steps that the values of a model on a GPU take to reach row 0; written by training"""
     met_step = SharedInteger(9)
     """see `Worker.synchronised_step`; written by the communicator"""
-    mean_step = SharedInteger(10)
-    """see `Worker.local_mean_step`; written by the communicator"""
     cpu_ms = SharedInteger(11)
     """the processor time that the communicator has used; written by it"""
 
@@ -145,7 +108,6 @@ class SharedState:
         self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=96)
         self._lr_factor = np.frombuffer(memory, np.float64, 1, offset=1016)
         self._lead = np.frombuffer(memory, np.float64, 1, offset=1008)
-        self.pace = Pace(memory)
         self.residual = np.frombuffer(memory, np.float64, slots, offset=1024)
         self.state: np.ndarray[Any, Any] = np.frombuffer(
             memory, dtype, slots * values, offset=self.start

@@ -145,7 +145,7 @@ class Gossip:
         self.world.readers.step(self.steps)
         state.end_first_batch()
         reports = time.perf_counter() > self._reporter.sent_s + REPORT_S
-        state.session.step(thorough=reports, run_step=self.steps)
+        state.session.step(thorough=reports)
         written = state.metrics.step(self.steps, metrics)
         self._reporter.status["loss"] = written.get("loss", self._reporter.status.get("loss"))
         state.schedulers.publish(self.steps)

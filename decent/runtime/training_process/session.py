@@ -35,7 +35,6 @@ from decent.runtime.data.leases import Neighbour
 from decent.runtime.shared.communicator_process import CommunicatorProcess, CommunicatorSpec
 from decent.runtime.shared.endpoints import Endpoints
 from decent.runtime.shared.locks import TrainingLock, TurnCounter
-from decent.runtime.shared.pacing import Pacer
 from decent.runtime.shared.waiting import IF_STUCK
 from decent.runtime.training_process import async_model_sync, common_start
 from decent.runtime.training_process.async_model_sync import AsyncModelSync
@@ -47,7 +46,7 @@ from decent.runtime.training_process.model_sync import (
 )
 from decent.runtime.training_process.optimizer_hooks import OptimizerHooks
 from decent.runtime.world import World
-from decent.schedule import Continuous, Never
+from decent.schedule import Continuous
 from decent.system.resources import cores
 from decent.topology import Topology
 from decent.transport import configured
@@ -69,6 +68,11 @@ SPARING = 0.2
 """the effort of a communicator that takes its time from a script which should end sooner"""
 LEAST_EFFORT = 0.04
 """of such a communicator, for each thread that trains on the CPU"""
+LEAD = 8
+"""steps by which training may be ahead of the work that its communicator has to do"""
+LEAD_WAIT_S = 0.02
+"""the longest wait of a step that is further ahead"""
+POLL_S = 0.0005
 COPY_S = 5.0
 """time in which the parameters of any model reach the communicator"""
 
@@ -138,11 +142,8 @@ class Session:
         """
         return None
 
-    def step(self, thorough: bool, run_step: int | None = None) -> None:
-        """Count a local step. With `thorough`, check model and communicator too.
-
-        `run_step` is how far this worker is in the run, with the steps that it has skipped.
-        """
+    def step(self, thorough: bool) -> None:
+        """Count a local step. With `thorough`, check model and communicator too."""
 
     def sync(self) -> None:
         """Synchronise the model with the parameter vector that is exchanged with peers."""
@@ -353,9 +354,6 @@ class PeerSession(Session):
         shared.begin(steps)
         self._communicator.send(do="begin", adopts=comparison.adopts)
         self.pid = self._communicator.pid
-        # The workers of an unchanged script keep together by themselves (see `worker.parts`).
-        is_paced = not (world.is_attached or isinstance(spec.schedule, Never))
-        self._pacer = Pacer.of(spec, shared, self.pid) if is_paced else None
         self._hooks.register()
 
     def _make_model_sync(
@@ -445,17 +443,22 @@ class PeerSession(Session):
             (answer["own"], answer["peers"]), tuple[m.Progress, dict[int, Neighbour]]
         )
 
-    def step(self, thorough: bool, run_step: int | None = None) -> None:
+    def step(self, thorough: bool) -> None:
         self.restore_own_changes()
         self._model_sync.step(thorough)
         self._hooks.count_step()
-        wakes = self._shared.count_step(self._now_s())
-        if wakes:
+        if self._shared.count_step(self._now_s()):
             self._communicator.wake()
-        if self._pacer is not None:
-            self._pacer.after_step(wakes, run_step)
+        if not self._world.is_attached:  # whose workers keep together by `worker.parts`
+            self._wait_for_communicator()
         if thorough:
             self._communicator.check()
+
+    def _wait_for_communicator(self) -> None:
+        """Keep very short steps from outrunning a communicator that waits for a core."""
+        until_s = time.perf_counter() + LEAD_WAIT_S
+        while self._shared.steps - self._shared.wake_step > LEAD and time.perf_counter() < until_s:
+            time.sleep(POLL_S)
 
     def sync(self) -> None:
         self._model_sync.sync()

@@ -25,6 +25,7 @@ from decent.files.worker_log import say
 from decent.learning import Trainer
 from decent.learning.local_optimizer import LocalOptimizer, make_local_optimizer
 from decent.learning.objective import Objective
+from decent.learning.step_timer import StepTimer
 from decent.learning.trainer import torch_seed
 from decent.model.vector import Layout, load_vector, to_vector
 from decent.runtime.process.curve import CurveRecorder, MeasuredGossip
@@ -108,6 +109,7 @@ def _run_rounds(
     )
     # A method that draws its graphs from torch's generator gets the same ones in all processes.
     torch.default_generator.manual_seed(torch_seed(config.seed, "rounds"))
+    timer = StepTimer(trainer.task, 0)
     for number, latest in enumerate(rounds_to_record(method, problem, config.steps)):
         load_vector(trainer.model, latest.points[0].numpy(force=True))
         if not number:
@@ -115,6 +117,7 @@ def _run_rounds(
         while gossip.steps + 1 <= min(latest.gradients, config.steps):
             gossip.step(**({} if problem.loss is None else {"loss": problem.loss}))
             curve.after_step(gossip.steps, math.nan if problem.loss is None else problem.loss)
+            timer.wait_after(gossip.steps)
     models = sum(channel.gather(channel.bytes[channel.me])) / problem.n / problem.start.nbytes
     gossip.note(topology=summarise_graph(config, problem, models / latest.gradients))
     channel.end()

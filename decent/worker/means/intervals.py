@@ -102,14 +102,6 @@ class PeriodicAveraging(AllReduceRounds):
     def open(self) -> bool:
         return bool(self._open)
 
-    @property
-    def local_mean_step(self) -> int:
-        """The step at which the oldest open part began, if it needs no link; else 0."""
-        is_limited = self.context.limits.bandwidth < math.inf
-        if not self._open or is_limited or not self._is_on_one_machine():
-            return 0
-        return min(self._open.values())
-
     def _is_on_one_machine(self) -> bool:
         return all(map(self.context.local_peers.sees, self.peers))
 
