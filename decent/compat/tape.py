@@ -72,6 +72,8 @@ _FIELDS_4 = _FIELDS_3 | {
 _FIELDS_5 = _FIELDS_4 | {
     "proposal": ("src", "dst", "epoch", "root", "seq", "block", "layers", "cut"),
 }
+_MIX = "generation", "chunk", "terms", "asks", "sent_s", "delay_s", "busy_s", "cut"
+_FIELDS_7 = _FIELDS_5 | {"mix": ("src", "dst", "epoch", "to_epoch", "seq", *_MIX)}
 
 _LIMITS_5: dict[str, Any] = {
     "dense_from": math.inf,
@@ -93,6 +95,7 @@ PROTOCOLS = {
     4: Protocol(version=11, limits=_LIMITS_4, fields=_FIELDS_4, has_earlier_step_sizes=True),
     5: Protocol(version=14, limits=_LIMITS_5, fields=_FIELDS_5, has_earlier_step_sizes=True),
     6: Protocol(version=15, limits={}, fields=_FIELDS_5),
+    7: Protocol(version=18, limits={}, fields=_FIELDS_7),
 }
 """the earlier protocols, by format version"""
 

@@ -317,6 +317,14 @@ class Slots:
         self._times = [time] * self.chunks
         self._resting = [not self.array[1:].any()] * self.chunks
 
+    def replace(self, state: Array, time: float, between: Callable[[], None]) -> None:
+        """Do as `reset` in mid-training, where the ledger has to see the change."""
+        for chunk in range(self.chunks):
+            between()
+            for slot, values in zip(self.system.slots, state, strict=True):
+                self.overwrite(chunk, time, slot, values[self.slice_of(chunk)])
+        self.reset(state, time)  # without the rounding of those differences
+
     def state(self) -> dict[str, Any]:
         """Return the state for a checkpoint. Arrays are not copied."""
         used = [*self.systems, self.system]

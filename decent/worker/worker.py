@@ -84,6 +84,7 @@ class Worker:
         self.steps = settings.steps
         self.ledger = driver.ledger
         self.download: ParameterDownload | None = None
+        self._expects_restored = False
         self.deferred = DeferredWork(driver.guard)
         self.context = context = Context(
             me,
@@ -302,7 +303,7 @@ class Worker:
     def _is_resting(self) -> bool:
         """Return whether this worker opens no exchange of gossip now."""
         has_ended = self.finished and not self.context.is_leaving
-        return has_ended or self.joining or self.meetings.is_open
+        return has_ended or self.joining or self._expects_restored or self.meetings.is_open
 
     # events
 
@@ -462,7 +463,7 @@ class Worker:
         """Return why this worker takes part in no exchange now, or an empty text."""
         if self.reductions.started:
             return "merging"
-        return "joining" if self.joining else ""
+        return "joining" if self.joining or self._expects_restored else ""
 
     # contacts and momentum
 
@@ -488,6 +489,24 @@ class Worker:
             with self.deferred.guard:  # for each chunk, so that the optimizer waits for one only
                 self.slots.drift(chunk, self.context.time)
             self.context.keep_alive()
+
+    # weights that a script has restored
+
+    def expect_restored(self) -> None:
+        """Stop gossiping until `load_restored`, so that no peer mixes with the old parameters."""
+        self._expects_restored = True
+        self.means.expect_restored()
+
+    def load_restored(self, vector: Array) -> None:
+        """Go on from the parameters `vector`, and forget what was under way. Hold the lock."""
+        self._expects_restored = False
+        self.slots.replace(
+            self.dynamics.initial(vector), self.context.time, self.context.keep_alive
+        )
+        self.means.on_restored()
+        if isinstance(self.exchanges, EdgeGossip):
+            for peer in self.peers:
+                self.exchanges.repair(peer)
 
     # checkpoints
 

@@ -50,7 +50,7 @@ def replay(run: Path, stored: Stored) -> Result:
 
 
 def test_every_earlier_format_has_its_protocol() -> None:
-    versions = {2: 9, 3: 10, 4: 11, 5: 14, 6: 15}
+    versions = {2: 9, 3: 10, 4: 11, 5: 14, 6: 15, 7: 18}
     assert [*versions] == [*range(2, compat.FORMAT)]
     changed = {number: each for number, each in versions.items() if each != frames.VERSION}
     assert {number: each.version for number, each in tape.PROTOCOLS.items()} == changed

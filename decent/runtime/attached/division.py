@@ -30,7 +30,7 @@ from decent.runtime.shared.waiting import Reminder, Stalls, name_workers
 from decent.worker.parts.chooser import PartChooser
 from decent.worker.parts.positions import PeerProgress, expected_step_s
 from decent.worker.parts.slices import Grid
-from decent.worker.wire.messages import Job, SharedValue
+from decent.worker.wire.messages import Job, Restore, SharedValue
 
 TELL_S = 0.1
 """between two reports to the peers"""
@@ -74,6 +74,7 @@ class StepDivision:
         """see `ScriptObserver.has_privacy`"""
         self.agreement = agreement.StepAgreement(gossip.world.me)
         self.stored = SavedTrainingState()
+        self.restore = Restore()
         self._gossip = gossip
         self._world = gossip.world
         self._chooser = chooser
@@ -375,6 +376,9 @@ class StepDivision:
         peers = gossip.peers(None if at_once else 0.01 * self._step_s)
         if gossip.keeps_in_step:
             self._chooser.hear(peers, now_s)
+        if not self.restore.is_waiting:  # it also counts the restores in which it had no part
+            numbers = [each.part.restore.number // 2 * 2 for each in peers.values()]
+            self.restore = self.restore._replace(number=max([self.restore.number, *numbers]))
         rate = next(iter(self.stored.rates), 0.0)
         own = replace(
             self._chooser.report(),
@@ -382,6 +386,7 @@ class StepDivision:
             job=self._job,
             facts=self.agreement.latest,
             shared=tuple(self._shared),
+            restore=self.restore,
         )
         samples = sum(each.size * max(1, each.per_step) for each in self._loaders.training)
         gossip.send_progress(own, samples if own.is_whole else math.ceil(own.share * samples))

@@ -64,6 +64,7 @@ class TrainingPosition(Protocol):
     def place(self) -> tuple[int, int]: ...
     def bounds_of_batch(self, step: int) -> BatchSlice: ...
     def on_skipped_batches(self, count: int) -> None: ...
+    def before_pass(self) -> None: ...
 
 
 class Cut(NamedTuple):
@@ -314,10 +315,12 @@ class LoaderPass:
         self.key = key
         self.source = source
         self.ordinal = loaders.begun
-        self.began_at = loaders.step
         self._mode = steps.mode if steps else None
         is_announced = loaders.is_fetching_for_step and bool(source.modes)
         self.trains = (is_announced or self._mode in source.modes) and torch.is_grad_enabled()
+        if steps is not None and self.trains:
+            steps.before_pass()
+        self.began_at = loaders.step
         self.unused = 0
         """batches since the latest step"""
         self.is_open = True

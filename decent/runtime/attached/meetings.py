@@ -97,6 +97,17 @@ class ModelSyncPoints:
         others in their place, such as a running average."""
         return not self._values.has_changed()
 
+    def change_by_script(self, may_wait: bool) -> float:
+        """Return the share of their norm by which the script has changed the weights since a step.
+
+        Unless it `may_wait` for a GPU, it looks there only after a rare write that torch counts.
+        """
+        values = self.common_values or self._values
+        is_free = may_wait or self._learnable[0].is_cpu
+        if not is_free and (self.is_constrained or not values.has_counted_writes()):
+            return 0.0
+        return (values.distance() or 0.0) if values.has_changed() else 0.0
+
     def before_step(self) -> None:
         """Restore the local changes that were set aside when the common model was loaded."""
         if self._checksums is not None:

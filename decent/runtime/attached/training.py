@@ -35,6 +35,7 @@ from decent.runtime.attached.meetings import (
 from decent.runtime.attached.model import ScriptModel
 from decent.runtime.attached.overlap import SHORTEST_S, StepOverlap
 from decent.runtime.attached.own_steps import ScriptOptimizer
+from decent.runtime.attached.restores import RestoreDetector, Restores
 from decent.runtime.attached.step_size import GradientNorm, StepSize
 from decent.runtime.training_process.first_batch import batch_digest
 from decent.runtime.world import World
@@ -95,6 +96,8 @@ class ScriptTraining:
         self._data_digest = 0  # of a recent step without a loader
         self._is_saved = False  # since the latest step
         self._own_batches = 1.0  # the share of the present step's batches
+        self._pass_end = 0  # the step at which the latest pass is to end, if that is known
+        self._detector = RestoreDetector()
         self._join(first_step)
         self.division = StepDivision(self.gossip, self._chooser, model, loaders, framework)
         self._step_size = StepSize(self.optimizers) if self.gossip.scales_rates else None
@@ -208,6 +211,10 @@ class ScriptTraining:
             self.division.exchange(at_once=True)
             self.on_other_optimizer_step()
 
+    def before_pass(self) -> None:
+        if not self._loaders.is_in_pass:
+            self._follow_restore(begins_pass=True)
+
     def on_pass_end(self, may_wait: bool) -> None:
         if not self._loaders.is_in_pass:
             self.flush()
@@ -234,8 +241,30 @@ class ScriptTraining:
 
     def before_step(self) -> None:
         """Prepare the model for a step of an optimizer."""
+        self._follow_restore(begins_pass=False)
         if self._meetings is not None and not self.is_merged:
             self._meetings.before_step()
+
+    def _follow_restore(self, begins_pass: bool) -> None:
+        """Let all workers go on from the script's weights, if it has replaced them."""
+        meetings = self._meetings
+        session = self.gossip.peer_session
+        if meetings is None or session is None or self.is_merged:
+            return
+        if isinstance(self.optimizers[0], ScriptOptimizer):  # whose writes are the steps
+            return
+        change = meetings.change_by_script(may_wait=begins_pass)
+        if not self._detector.is_restore(change, self.step) or self.gossip.peers_with_other_data():
+            return
+        restores = Restores(self.gossip, session, self.division, self._positions)
+        with self._timing_peer_wait():
+            if self.skips_current_step or self._positions.lead > self.step + self._positions.far:
+                restores.undo()
+            else:
+                restores.share(self._pass_end if begins_pass else None)
+        meetings.before_step()
+        meetings.after_step(self.step)
+        self._overlap.on_interruption()
 
     def after_step(self, loss: Any) -> None:
         """Count a step of the script."""
@@ -332,7 +361,8 @@ class ScriptTraining:
         self._chooser.on_step(step, now_s)
         if self._overlap.is_on:
             self._chooser.expect_overlap()
-        self.gossip.show_epoch_end(self._loaders.last_step_of_pass)
+        self._pass_end = self._loaders.last_step_of_pass
+        self.gossip.show_epoch_end(self._pass_end)
         if now_s > self._shown_s + SHOW_S:
             self._show_speedup(now_s)
         return share, number

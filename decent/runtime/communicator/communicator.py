@@ -17,6 +17,8 @@ Messages are dictionaries. The training process sends {do: …}:
     lend      training does not need the shared `base`, so a meeting or the merge may use it
     hold      put the common model into `base`: that of continuous means, or that mean
     reclaim   keeps_result: stop using `base`, because training goes on
+    expect    stop gossiping, because the script has restored its weights
+    restore   go on from those, which are in `base`
     common    send the common model
     flush     within_s: send the peers what they lack of the steps so far
     drop      give up what they still lack
@@ -36,6 +38,7 @@ The communicator sends:
     common    a piece of its values, from `start` on
     held      `base` has the common model
     reclaimed the worker does not use `base` any more
+    restored  the shared state has the values of `base`
     left      the neighbours with which the last exchange is complete
     parcels   of each sender; or None and the `awaited` peers, if these take long
     memos     the sender, name and content of each
@@ -261,6 +264,11 @@ class Communicator:
             elif message["do"] == "reclaim":
                 self.worker.reductions.vacate(self.shared.base, message["keeps_result"])
                 self._send_to_training(reclaimed=True)
+            elif message["do"] == "expect":
+                self.worker.expect_restored()
+            elif message["do"] == "restore":
+                self._note_new_steps()
+                self.worker.deferred.run("restore", self._load_restored, self.now())
             elif message["do"] == "meet":
                 self._note_new_steps()
                 self.worker.meet(self.now())
@@ -336,6 +344,10 @@ class Communicator:
     def _hold_common_model(self) -> None:
         self.worker.write_common_model(self.shared.base)
         self._send_to_training(held=True)
+
+    def _load_restored(self) -> None:
+        self.worker.load_restored(self.shared.base)
+        self._send_to_training(restored=True)
 
     def _checkpoint(self) -> None:
         """Take a checkpoint. Training waits between two steps, but only for the copy in memory."""

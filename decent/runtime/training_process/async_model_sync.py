@@ -167,6 +167,10 @@ class AsyncModelSync(ModelSync):
             self._copies.wait()
         self._reset_buckets(vector)
 
+    def set_aside(self) -> None:
+        self._wait_for_buckets()  # the thread needs the earlier values
+        super().set_aside()
+
     def start_one_way_sync(self) -> None:
         self._wait_for_buckets()  # the thread needs the earlier values
         super().start_one_way_sync()

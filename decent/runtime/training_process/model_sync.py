@@ -297,6 +297,15 @@ class ModelSync:
             with self._lock(slice(0, 0)):
                 self._shared.earlier.mark_all_whole()
 
+    def set_aside(self) -> None:
+        """Pause, and copy the model to `base` without handing its changes to the vector."""
+        self.is_paused = True
+        with self._lock(slice(0, 0)):
+            self._shared.earlier.mark_all_whole()
+        for number, values in enumerate(self.layout.parts(self._shared.base)):
+            torch.from_numpy(values).copy_(self._access(range(number, number + 1), READ, None))
+        self.load_base()
+
     def load_base(self) -> None:
         """Overwrite the model's parameters with `base`, during a pause."""
         with self.changing_model():

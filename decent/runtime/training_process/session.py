@@ -615,6 +615,23 @@ class PeerSession(Session):
         self._has_common_model = False
         self._model_sync.resume()
 
+    def set_model_aside(self) -> None:
+        """Keep the model apart from all exchanges, because the script has replaced its weights."""
+        self._communicator.send(do="reclaim", keeps_result=False)
+        self._communicator.wait_for("reclaimed")
+        self._model_sync.set_aside()
+        self._has_common_model = False
+
+    def expect_restored(self) -> None:
+        """Stop gossiping until `load_restored`."""
+        self._communicator.send(do="expect")
+
+    def load_restored(self) -> None:
+        """Let the exchanges go on from the model that was set aside."""
+        self._communicator.send(do="restore")
+        self._communicator.wait_for("restored")
+        self._model_sync.resume()
+
     def shared_parameters(self) -> dict[int, torch.Tensor]:
         """Return each parameter's part of the shared vector, by the parameter's `id`."""
         layout = self._model_sync.layout

@@ -39,6 +39,7 @@ from decent.worker.continuous.recovery import Recovery
 from decent.worker.continuous.replica import PeerState, Replica
 from decent.worker.continuous.sender import Sender
 from decent.worker.continuous.sparse import SparseVector
+from decent.worker.continuous.step_size import StepSize
 from decent.worker.means.encoding import Encoding
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.peers.peer import Peer
@@ -126,6 +127,20 @@ class ContinuousMeans:
         if kept and not self._merges_whole_models:
             self.sender.resume_final_flush()
         self._has_news = True
+
+    # weights that a script has restored
+
+    def expect_restored(self) -> None:
+        """Choose the generation of the restored model, before a peer can have begun it."""
+        self._generation = self.replica.history.generation + 1
+
+    def on_restored(self) -> None:
+        """Make the parameters the common model. Peers that have restored nothing will read it."""
+        replica = self.replica
+        self.recovery.reading = None
+        replica.divide_model(replica.has_dense_pieces)
+        replica.step_size = StepSize(replica.workers, replica.slots.values, replica.step_size.power)
+        replica.begin_history(self._generation)
 
     # time passes
 
@@ -392,7 +407,9 @@ class ContinuousMeans:
             if status is None or report is None:
                 return 0
             part = report.training.part
-            trains = part is not None and (part.share or part.is_due_before(step))
+            if part is None or part.restore.is_waiting:
+                continue
+            trains = part.share or part.is_due_before(step)
             if not trains or status.steps + report.training.ahead > step:
                 continue
             has_sent = status.flushed >= step or status.stage >= m.Stage.SENT

@@ -135,6 +135,15 @@ class PeriodicAveraging(AllReduceRounds):
         if self.changes is not None:
             self.changes.start_again(up_to_date)
 
+    def expect_restored(self) -> None:
+        """Do nothing: means go on until `on_restored`."""
+
+    def on_restored(self) -> None:
+        """Apply none of the open means, because a script has replaced the parameters in them."""
+        self._open.clear()
+        if self.changes is not None:
+            self.changes.start_again(up_to_date=True)
+
     def values_for_joining_peer(self, chunk: int) -> Array:
         """Return a copy of the parameters in `chunk`, for a worker that joins."""
         if self.changes is not None:

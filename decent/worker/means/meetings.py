@@ -81,8 +81,10 @@ class Meetings(AllReduceRounds):
     def poll(self, exchanging: bool = False) -> None:
         """Join the meetings that are due, and send their messages unless exchanges are open."""
         present = FIRST_MEETING + self.progress.step
+        part = self.progress.training.part
+        has_stopped = self.progress.ended or (part is not None and part.restore.is_waiting)
         for round, latest_s in list(self._awaited.items()):
-            if round <= present or self.progress.ended or latest_s <= self.context.now_s:
+            if round <= present or has_stopped or latest_s <= self.context.now_s:
                 self._join(round)
         if not exchanging:
             super().poll()

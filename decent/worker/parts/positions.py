@@ -25,9 +25,9 @@ class PeerProgress(NamedTuple):
 
     @property
     def trains(self) -> bool:
-        return not self.has_ended and (
-            self.part.share > 0 or self.part.is_due_before(self.step + 1)
-        )
+        if self.has_ended or self.part.restore.is_waiting:
+            return False
+        return self.part.share > 0 or self.part.is_due_before(self.step + 1)
 
 
 def expected_step_s(part: Part) -> float:

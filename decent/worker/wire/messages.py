@@ -155,6 +155,21 @@ class SharedValue(NamedTuple):
     value: Real
 
 
+class Restore(NamedTuple):
+    """How far a worker is with weights that its script has restored (see `attached.restores`).
+
+    `number` rises when it begins to wait for its peers, and again when that wait ends. If its
+    script begins a pass then, it is to do so at `step`.
+    """
+
+    number: Count = 0
+    step: Count = 0
+
+    @property
+    def is_waiting(self) -> bool:
+        return self.number % 2 == 1
+
+
 class PartStage(IntEnum):
     """The states of a worker that runs an unmodified script."""
 
@@ -190,6 +205,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     last_step: Count = 0
     facts: StepFacts | None = None
     shared: Annotated[tuple[SharedValue, ...], msgspec.Meta(max_length=MAX_CLAIMS)] = ()
+    restore: Restore = Restore()
 
     def is_due_before(self, step: int) -> bool:
         """Return whether the worker is still catching up, but is due to train before `step`."""

@@ -1,0 +1,89 @@
+"""A script that restores earlier weights, or draws new ones, trains on from them."""
+
+from __future__ import annotations
+
+import pytest
+from real.runs import Project
+
+from attached.compare import Comparison
+from decent.runtime.attached.restores import RestoreDetector
+
+START = """
+import copy, torch, toy
+torch.manual_seed(0)
+model = toy.Sums()
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+loader = toy.loader("shuffled", 12)
+saved = copy.deepcopy(model.state_dict())
+
+def step(batch, rate=0.1):
+    optimizer.param_groups[0]["lr"] = rate
+    optimizer.zero_grad()
+    loss = model(**batch)["loss"]
+    loss.backward()
+    optimizer.step()
+    return loss.item()
+"""
+EXPLODE = """
+for number, batch in enumerate(loader):
+    step(batch, 0.1 if number < 3 else 8.0)
+    if number == 5 + toy.ME % 2:  # as if each watched its own loss
+        break
+"""
+SPIKE = """
+for epoch in range(4):
+    for number, batch in enumerate(loader):
+        if step(batch, 1e4 if (epoch, number) == (2, 2) else 0.01) > 100:
+            for name, each in model.named_parameters():
+                each.data.copy_(saved[name])
+"""
+TRAIN = """
+for epoch in range(3):
+    for batch in loader:
+        step(batch)
+        toy.note(**{f"epoch {epoch}": batch["i"].tolist()})
+toy.note_loss(model)
+"""
+HABITS = {
+    "a range test": EXPLODE + "model.load_state_dict(saved)",
+    "a new start": EXPLODE + "model.net.reset_parameters()",
+    "a roll-back": SPIKE,
+}
+
+
+@pytest.mark.real
+@pytest.mark.parametrize(
+    ("habit", "averaging", "workers"),
+    [
+        ("a range test", "all", 2),
+        ("a range test", "gossip", 6),
+        ("a range test", "local-sgd", 2),
+        ("a new start", "gossip", 2),
+        ("a roll-back", "all", 3),
+        ("a roll-back", "gossip", 2),
+    ],
+)
+def test_the_script_ends_as_alone(
+    project: Project, habit: str, averaging: str, workers: int
+) -> None:
+    both = Comparison(project, START + HABITS[habit] + TRAIN)
+    run = both.check_same_job(workers, f"averaging={averaging}")
+    assert {sample for batch in both.together.noted("epoch 1") for sample in batch} == {*range(120)}
+    run.audit()
+
+
+@pytest.mark.parametrize(
+    ("usual", "writes", "restores"),
+    [
+        (0.0, {20: 1.0, 21: 1.0, 50: 0.001}, [20, 21]),
+        (0.05, {}, []),
+        (0.05, {30: 0.2, 60: 1.0}, [60]),
+        (0.0, dict.fromkeys(range(2, 40, 2), 1.0), [2, 6, 10, 18, 26, 38]),
+    ],
+    ids=["roll-backs", "a clamp", "a clamp and a roll-back", "frequent writes"],
+)
+def test_restores_are_large_and_rare(
+    usual: float, writes: dict[int, float], restores: list[int]
+) -> None:
+    detector = RestoreDetector()
+    assert [k for k in range(1, 100) if detector.is_restore(writes.get(k, usual), k)] == restores
