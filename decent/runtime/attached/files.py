@@ -117,8 +117,6 @@ class OwnFiles:
         self._overlay = Overlay(hidden, run, self._wait)
         self._is_main = is_main
         gettempdir()  # which tries to write there, once
-        for name in FUNCTIONS.keys() & sys.modules.keys():
-            self._replace_functions(sys.modules[name])
         after_import(FUNCTIONS, self._replace_functions)
         self._is_on = not is_main
 

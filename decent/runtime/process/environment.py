@@ -53,7 +53,10 @@ def set_environment(world: World, is_attached: bool = False) -> None:
         _expose_ranks_on_demand(variables, world.asked_for_rank)
     elif world.config.runtime.ranks:
         os.environ.update(variables)
-        sys.meta_path.insert(0, _ImportCallback(partial(_hide_ranks, variables)))
+        if loaded := sys.modules.keys() & {*LIBRARIES}:
+            _hide_ranks(variables, min(loaded))
+        else:
+            sys.meta_path.insert(0, _ImportCallback(partial(_hide_ranks, variables)))
 
 
 def _warn_of_other_gpu(world: World) -> None:

@@ -1,11 +1,13 @@
-"""What the fork server imports once for all workers: torch, and what torch imports when it is first
-used. The fork server ends after all its children, so it also removes the folder of their
-sockets."""
+"""What the fork server imports once for all workers: torch, what torch imports when it is first
+used, and the worker's code. The fork server ends after all its children, so it also removes the
+folder of their sockets."""
 
 import atexit
 import gc
 import os
 import shutil
+from contextlib import suppress
+from importlib import import_module
 
 gc.disable()  # while modules are loaded, nothing can be freed, and looking for it takes long
 
@@ -23,6 +25,8 @@ def _remove(folder: str, server: int) -> None:
 
 torch.optim.SGD([torch.zeros(1)], lr=1.0)  # the first optimizer takes a second to import
 follow_environment()
+with suppress(Exception):  # each worker tries again, and reports the error
+    import_module("decent.runtime.process.child")
 atexit.register(_remove, os.environ.pop(SOCKETS, ""), os.getpid())
 gc.freeze()  # so that workers neither search these objects nor copy their memory
 gc.enable()

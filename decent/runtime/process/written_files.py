@@ -48,8 +48,6 @@ def log_written_files(notes: Path) -> None:
 
     sys.addaudithook(on_event)
     compiled = FUNCTIONS.keys() - sys.stdlib_module_names  # Python has no events for these
-    for name in compiled & sys.modules.keys():
-        _watch_library(note, sys.modules[name])
     after_import(compiled, partial(_watch_library, note))
 
 

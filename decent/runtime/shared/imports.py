@@ -11,8 +11,11 @@ from typing import Any
 
 
 def after_import(names: Collection[str], change: Callable[[ModuleType], None]) -> None:
-    """Call `change` with each of the modules `names`, once it has been imported."""
+    """Call `change` with each of the modules `names`: now, or once it has been imported."""
+    loaded = [module for name in names if (module := sys.modules.get(name))]
     sys.meta_path.insert(0, _PatchingFinder(names, change))
+    for module in loaded:
+        change(module)
 
 
 class _PatchingFinder(MetaPathFinder):
