@@ -49,6 +49,12 @@ def replay(run: Path, stored: Stored) -> Result:
     return decent("dev", "replay", run, "--trust", "wide.py:Wide")
 
 
+def needs_other_processor(run: Path) -> bool:
+    """Return whether this machine's rounding may change which messages the run sends."""
+    is_continuous = 'name = "continuous"' in (run / "config.toml").read_text()
+    return is_continuous and recorded_environments(run) != [arithmetic_environment()]
+
+
 def test_every_earlier_format_has_its_protocol() -> None:
     versions = {2: 9, 3: 10, 4: 11, 5: 14, 6: 15, 7: 18}
     assert [*versions] == [*range(2, compat.FORMAT)]
@@ -61,6 +67,8 @@ def test_a_recording_is_repeated(stored: Stored, release: str, name: str) -> Non
     """To the bit, if this machine is of the kind that the recording names."""
     run = stored(release, name)
     done = replay(run, stored)
+    if needs_other_processor(run) and "the first difference" in done.stderr:
+        pytest.skip("it was recorded on another processor")
     assert done.exit_code == 0, done.stderr
     workers = len(list(run.glob("workers/*")))
     assert f"of {workers} workers, and {workers} final models" in done.stdout
@@ -72,6 +80,7 @@ def test_a_recording_is_repeated(stored: Stored, release: str, name: str) -> Non
 def test_other_values_in_a_message_are_noticed(stored: Stored, release: str, name: str) -> None:
     """The version of decent that a recording names does not make the comparison less strict."""
     run = stored(release, name)
+    expected = "the first difference" if needs_other_processor(run) else "with other content"
     for file in run.glob("workers/*/result.json"):
         result = json.loads(file.read_text())
         result["arithmetic"] |= arithmetic_environment()
@@ -80,7 +89,7 @@ def test_other_values_in_a_message_are_noticed(stored: Stored, release: str, nam
     rewrite(config, config.read_text().replace("batch_size = 16", "batch_size = 15"))
     done = replay(run, stored)
     assert done.exit_code == 1
-    assert "with other content than in the run" in done.stderr
+    assert expected in done.stderr
 
 
 def test_another_model_than_the_recorded_one_is_noticed(stored: Stored) -> None:

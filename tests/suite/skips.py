@@ -8,6 +8,7 @@ KNOWN_REASONS = {
     r"a testbed needs root|Slurm cannot be started without root$": "CI may run as another user",
     r"(?s)network namespaces.*(not permitted|Permission denied)": "containers may forbid them",
     r"cannot be downloaded": "pretrained models need the network",
+    r"recorded on another processor": "its rounding decides what continuous means send",
     r"micromamba is not installed": "it fetches other Pythons, and Debian does not have it",
     r"no anonymous shared memory|no such device on this system|WSL is Linux": "only Linux has it",
 }

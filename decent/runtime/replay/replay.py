@@ -254,6 +254,8 @@ class ReplayedWorker(Communicator):
 
     def _difference_error(self, what: str) -> RuntimeFault:
         where = f"worker {self.spec.me}, step {self.worker.context.clock.steps}, {self.now_s:.3f} s"
+        if not self._exact:
+            what += ". The run had another processor or other libraries, which can cause this"
         return RuntimeFault(f"the first difference is at {where}: {what}")
 
     def _stop_replay(self) -> None:
