@@ -7,7 +7,9 @@ those numbers does.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Iterator, Sequence
+from statistics import median_low
 from typing import Any
 from weakref import ref
 
@@ -103,21 +105,27 @@ class Snapshot:
 
         A new dtype or device does not count.
         """
-        change = 0.0
-        norm = 0.0
-        is_known = False
+        squares = [*self._squared_norms()]
+        return _relative(*map(sum, zip(*squares, strict=True))) if squares else None
+
+    def median_distance(self) -> float:
+        """Return the `distance` that most tensors have moved, each relative to its own norm."""
+        return median_low([_relative(*each) for each in self._squared_norms()] or [0.0])
+
+    def _squared_norms(self) -> Iterator[tuple[float, float]]:
+        """Yield the squared norms of the change and of the earlier values, for each tensor."""
         earlier = torch.split(self._values.cpu(), self._sizes) if self._sizes else ()
         for tensor, before in zip(self._tensors, earlier, strict=True):
             if tensor is None or tensor.is_meta or not len(before):
                 continue
-            is_known = True
             now = self._read(tensor).cpu()
-            if now.shape != before.shape:
-                return 1.0
+            if now.shape != before.shape:  # it counts as replaced
+                now = torch.zeros_like(before)
             difference = (now.double() - before.to(now.dtype).double()).nan_to_num(1.0, 1.0, 1.0)
-            change += tensor.numel() * difference.square().mean().item()
-            norm += tensor.numel() * before.double().square().mean().item()
-        return (change / (norm or change or 1.0)) ** 0.5 if is_known else None
+            yield (
+                tensor.numel() * difference.square().mean().item(),
+                tensor.numel() * before.double().square().mean().item(),
+            )
 
     @property
     def _tensors(self) -> list[Any]:
@@ -135,6 +143,10 @@ class Snapshot:
             self._addresses = addresses
             self._views = [*map(view_on_cpu, tensors)]
         return self._views
+
+
+def _relative(squared_change: float, squared_norm: float) -> float:
+    return math.sqrt(squared_change / (squared_norm or squared_change or 1.0))
 
 
 def _join(parts: Sequence[Tensor]) -> Tensor:

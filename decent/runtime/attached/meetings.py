@@ -98,7 +98,7 @@ class ModelSyncPoints:
         return not self._values.has_changed()
 
     def change_by_script(self, may_wait: bool) -> float:
-        """Return the share of their norm by which the script has changed the weights since a step.
+        """Return the share of their norm by which the script has moved most weights since a step.
 
         Unless it `may_wait` for a GPU, it looks there only after a rare write that torch counts.
         """
@@ -106,7 +106,7 @@ class ModelSyncPoints:
         is_free = may_wait or self._learnable[0].is_cpu
         if not is_free and (self.is_constrained or not values.has_counted_writes()):
             return 0.0
-        return (values.distance() or 0.0) if values.has_changed() else 0.0
+        return values.median_distance() if values.has_changed() else 0.0
 
     def before_step(self) -> None:
         """Restore the local changes that were set aside when the common model was loaded."""

@@ -27,8 +27,8 @@ from decent.worker.wire.messages import Restore
 
 LEAST_CHANGE = 0.01
 """of the weights' norm. A smaller write is exchanged like a step"""
-ABOVE_CONSTRAINT = 10
-"""A restore is so many times as large as the write after the step before, such as a clamp."""
+LEAST_CHANGE_IF_CONSTRAINED = 0.5
+"""replaces that if the script also wrote after the step before, as a clamp does"""
 LATE_STEPS = 4
 """A peer may restore so many steps later."""
 LATE_STEPS_IN_PASS = 64
@@ -40,15 +40,16 @@ class RestoreDetector:
 
     def __init__(self) -> None:
         self._count = 0
-        self._other: dict[int, float] = {}  # the sizes of the latest other writes, by their steps
+        self._constrained_until = 0  # the step after the latest other write
 
     def is_restore(self, change: float, step: int) -> bool:
         """Judge a write after `step`, which has changed this share of the weights' norm."""
-        before = self._other.get(step - 1, 0.0)
-        is_large = change > max(LEAST_CHANGE, ABOVE_CONSTRAINT * before)
-        is_restore = is_large and (self._count + 1) ** 2 < step
+        is_constrained = step <= self._constrained_until
+        least = LEAST_CHANGE_IF_CONSTRAINED if is_constrained else LEAST_CHANGE
+        is_restore = change > least and (self._count + 1) ** 2 < step
         self._count += is_restore
-        self._other = {step - 1: before, step: before if is_restore else change}
+        if change and (is_constrained or not is_restore):
+            self._constrained_until = step + 1
         return is_restore
 
 

@@ -77,6 +77,7 @@ class ContinuousMeans:
         self._progress = progress
         self._generation = generation
         self._begins = True  # with its own parameters as the common model
+        self._expects_restored = False
         self._merges = False  # the final merge has been asked for
         self._fixed = False  # its contribution to that is, so the common model changes no more
         self._report: m.Report | None = None  # on that contribution
@@ -131,12 +132,14 @@ class ContinuousMeans:
     # weights that a script has restored
 
     def expect_restored(self) -> None:
-        """Choose the generation of the restored model, before a peer can have begun it."""
+        """Stop sending, and choose the next generation before a peer can have begun it."""
+        self._expects_restored = True
         self._generation = self.replica.history.generation + 1
 
     def on_restored(self) -> None:
         """Make the parameters the common model. Peers that have restored nothing will read it."""
         replica = self.replica
+        self._expects_restored = False
         self.recovery.reading = None
         replica.divide_model(replica.has_dense_pieces)
         replica.step_size = StepSize(replica.workers, replica.slots.values, replica.step_size.power)
@@ -146,7 +149,7 @@ class ContinuousMeans:
 
     def poll(self) -> None:
         """Send the updates, retransmission requests and status messages that are due."""
-        if not self._fixed:
+        if not (self._fixed or self._expects_restored):
             self.recovery.poll()
             if self.replica.screen.holds and self.replica.complete and self._has_news:
                 self.context.deferred.run("judge", self._recheck_held_changes, self.context.now_s)
@@ -162,7 +165,7 @@ class ContinuousMeans:
 
     def next_s(self) -> float:
         """Return the time at which `poll` has to be called next."""
-        if self._fixed:
+        if self._fixed or self._expects_restored:
             return self._next_status_s()
         return min(
             self._next_status_s(), self._held_due_s, self.sender.next_s(), self.recovery.next_s()
