@@ -222,8 +222,8 @@ class _Connection:
         participant = self._participant
         links = self.mirror.servers.active_links
         reached = [link.place[0] for link in links if link.server != self._own.server]
-        if participant.offer.has_relay:
-            reached.append(parse_valid_addresses(participant.code.addresses)[0][0])
+        if participant.offer.has_relay:  # first, so that all choose alike, whichever server answers
+            reached.insert(0, parse_valid_addresses(participant.code.addresses)[0][0])
         own = [outer_address(), *(each.host for each in participant.entrance.own)]
         hosts = [host for host in (*reached, *own) if host]
         other = min(hosts, key=lambda host: ":" in host, default=LOOPBACK)  # IPv4 if possible
