@@ -9,6 +9,7 @@ CONSTRAINTS ?= constraints.txt
 VENV := .venv
 BIN := $(VENV)/bin
 BASE := $(VENV)/.installed
+TEST := $(VENV)/.installed-test
 DEV := $(VENV)/.installed-dev
 DOCS := $(VENV)/.installed-docs
 PIP := $(BIN)/python -m pip --disable-pip-version-check install --quiet \
@@ -21,14 +22,15 @@ unexport PYTHONDONTWRITEBYTECODE
 timed = start=$$(date +%s); code=0; $(2) || code=$$?; \
 	echo "$(1): $$(($$(date +%s) - start)) s"; test $$code = 0 || exit $$code
 
-.PHONY: help install demo test test-all test-lowest fuzz chaos bench-gpu check surface \
-	format tables docs clean
+.PHONY: help install demo test test-rest test-all test-long test-lowest fuzz chaos bench-gpu \
+	check surface format tables docs clean
 
 help:
 	@echo "make install    set up .venv with all that tests, checks and documentation need"
 	@echo "make demo       set up .venv and time an ordinary script: alone, then on two workers"
-	@echo "make test       set up .venv and test the core; another part: make test PART=experts"
-	@echo "make test-all   all parts of the tests, with their times and what they skipped"
+	@echo "make test       set up .venv and test the core; or a folder of tests/: make test PART=experts"
+	@echo "make test-rest  the other tests that CI runs"
+	@echo "make test-all   all tests, with the long ones, the lowest versions and the demo: hours"
 	@echo "make test-lowest    some tests and the main commands, with the lowest versions that are allowed"
 	@echo "make fuzz       malformed frames by the million; make fuzz FRAMES=50000000 for as many"
 	@echo "make chaos      500 faults in a real run with means, then 140 each in gossip and pairs: 12 minutes"
@@ -46,18 +48,31 @@ demo:
 	@$(call timed,set-up,$(MAKE) --no-print-directory $(BASE))
 	@$(call timed,run,$(BIN)/python examples/demo.py)
 
-# tests/suite/parts.py lists the parts.
-PART = core
-RUN_PARTS = PYTHON=$(PYTHON) $(BIN)/python tests/run_parts.py
+# Real runs wait for much of their time, so there are more processes than cores.
+JOBS ?= $(shell $(PYTHON) -c 'import os; print(min(8, 2 * os.cpu_count()))')
+PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder
+CORE := dynamics machine merge schedule transport \
+	$(patsubst %,real/test_%.py,attached training) \
+	$(patsubst %,worker/test_%.py,conservation exchanges gossip merge)
 test:
-	@$(call timed,set-up,$(MAKE) --no-print-directory $(DEV))
-	@$(call timed,tests,$(RUN_PARTS) $(PART))
+	@$(call timed,set-up,$(MAKE) --no-print-directory PIP_OPTIONS=--no-compile \
+		$(if $(PART),$(DEV),$(TEST)))
+	@$(call timed,tests,$(PYTEST) $(addprefix tests/,$(or $(PART),$(CORE))))
 
-test-all: $(DEV)
-	@$(RUN_PARTS) all
+test-rest: $(DEV)
+	@$(call timed,tests,$(PYTEST) $(addprefix --ignore=tests/,$(CORE)))
 
+test-all:
+	@$(MAKE) --no-print-directory --keep-going test-long test-lowest demo
+
+# One at a time, because some long tests measure times.
+HAS_WINE = $(and $(shell command -v wine),$(shell command -v micromamba))
+test-long: $(DEV) $(if $(HAS_WINE),.wine/python)
+	@$(call timed,tests,$(BIN)/python -m pytest --long)
+
+LOWEST_PYTHON = $(or $(shell command -v python3.11),$(PYTHON))
 test-lowest:
-	@$(call timed,tests,PYTHON=$(PYTHON) $(PYTHON) tests/run_parts.py lowest)
+	@$(call timed,tests,$(LOWEST_PYTHON) tests/lowest.py)
 
 chaos: $(BASE)
 	$(BIN)/decent dev chaos --rate 1.25 --duration 420 --loss-within 5
@@ -120,9 +135,13 @@ $(BASE): pyproject.toml $(CONSTRAINTS)
 	@$(BIN)/python -c 'import decent.worker.kernels'  # compiles them, as a first run would
 	@touch $@
 
+$(TEST): $(BASE)
+	@$(PIP) --group test
+	@touch $@
+
 $(DEV): $(BASE)
 	@$(PIP) -e . --group dev
-	@touch $@
+	@touch $@ $(TEST)
 
 $(DOCS): $(BASE) docs/requirements.txt
 	@$(PIP) -r docs/requirements.txt

@@ -1,4 +1,4 @@
-"""Settings of all tests. tests/suite divides them into parts.
+"""Settings of all tests.
 
 Property tests draw the same examples each time, so that a pass is a pass; `EXAMPLES=2500 pytest`
 searches further, at random.
@@ -19,18 +19,21 @@ from hypothesis import settings
 
 from decent.launcher.rendezvous import RendezvousAddress
 
-pytest_plugins = ["suite.plugin"]
+pytest_plugins = ["pytester", "suite.plugin", "suite.preloaded"]
 
 os.environ["DECENT_NO_DISCOVERY"] = "1"  # only tests in their own network namespaces turn it on
 more = os.environ.get("EXAMPLES")
-settings.register_profile("same", deadline=None, derandomize=True, max_examples=50)
-settings.register_profile("more", deadline=None, max_examples=int(more or 100))
-settings.load_profile("more" if more else "same")
 providers = sys.modules.get("hypothesis.internal.conjecture.providers")  # not in early versions
 if providers and not more:
     # Hypothesis also draws the constants of all modules that are imported by then. The examples
     # would depend on which tests have run before, and no setting turns that off.
     providers._get_local_constants = lambda: providers._local_constants
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    count = int(more or (50 if config.getoption("long") else 15))
+    settings.register_profile("ours", deadline=None, derandomize=not more, max_examples=count)
+    settings.load_profile("ours")
 
 
 @pytest.hookimpl(wrapper=True)

@@ -14,7 +14,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import tempfile
 import time
 import tomllib
 import venv
@@ -120,19 +119,12 @@ def install(environment: Path, extras: Iterable[str], below: Path | None = None)
 
 
 def tests_pass(environment: Path, groups: Iterable[list[str]]) -> bool:
-    """Run these groups of tests. Return whether all have passed, and none was skipped."""
+    """Run these groups of tests. Return whether all have passed."""
     tests = dict.fromkeys(f"tests/{test}" for group in groups for test in group)
-    with tempfile.TemporaryDirectory() as folder:
-        skips = Path(folder, "skips")
-        skips.touch()
-        options = [f"--skips-to={skips}", "--disable-warnings", "--durations=8"]
-        options += [f"--deselect=tests/{each}" for each in WITH_NEWER_TYPES]
-        pytest = [environment / "bin/python", "-m", "pytest", *options, *tests]
-        has_failed = subprocess.call(pytest, cwd=ROOT)
-        skipped = skips.read_text("utf-8")
-    if skipped:
-        print(f"these tests must not be skipped:\n{skipped}")
-    return not (has_failed or skipped)
+    options = ["--long", "--strict-skips", "--disable-warnings", "--durations=8"]
+    options += [f"--deselect=tests/{each}" for each in WITH_NEWER_TYPES]
+    pytest = [environment / "bin/python", "-m", "pytest", *options, *tests]
+    return subprocess.call(pytest, cwd=ROOT) == 0
 
 
 def main() -> int:

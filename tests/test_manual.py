@@ -36,7 +36,7 @@ SHORTER = {
 }
 """options that are added to commands which would take minutes"""
 NOT_RUN_HERE = {
-    "make ": ".ci/run runs both targets",
+    "make ": "`make test-all` covers both targets",
     ". .venv/bin/activate": "the tests run in that environment",
     r".venv\Scripts\activate": "it is for Windows",
     "decent launch --invite 1 --wait 1": "launcher/test_friends.py runs it with a second machine",
@@ -103,6 +103,7 @@ def write_files_of_reader(page: Path, folder: Path) -> None:
 
 
 @pytest.mark.parametrize("page", pages_with_commands(), ids=lambda page: page.stem)
+@pytest.mark.long
 def test_every_command_of_a_page_succeeds(page: Path, tmp_path: Path) -> None:
     write_files_of_reader(page, tmp_path)
     commands = [

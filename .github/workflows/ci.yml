@@ -1,4 +1,4 @@
-# `.ci/run` for each change. Each week, all parts of the tests and the real programs, with the
+# `.ci/run` for each change. Each week, all tests and the real programs, with the
 # newest Python and libraries.
 name: ci
 
@@ -24,12 +24,11 @@ jobs:
     container:
       image: python:3.11-bookworm
       options: --privileged --init --shm-size 2g
-    timeout-minutes: 150
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
-      - uses: mamba-org/setup-micromamba@v2 # for the parts `wine` and `python314`
       - run: git config --global --add safe.directory "$PWD"
       - run: .ci/run
 
@@ -39,14 +38,14 @@ jobs:
     container:
       image: python:3-bookworm
       options: --privileged --init --shm-size 2g
-    timeout-minutes: 150
+    timeout-minutes: 330
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
       - uses: mamba-org/setup-micromamba@v2
       - run: git config --global --add safe.directory "$PWD"
-      - run: apt-get update && apt-get install -y python3.11-venv # for the part `lowest`
+      - run: apt-get update && apt-get install -y python3.11-venv # for the lowest versions
       - run: CONSTRAINTS='' .ci/run all
 
   programs:

@@ -15,7 +15,7 @@ from attached.compare import Comparison
 from attached.scripts import Habits, draw
 from attached.test_loops import KILLED, changed, press_ctrl_c_at
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("preloaded")]
 SEEDS = range(1, int(os.environ.get("EXAMPLES", 3)))
 """the test of a freed model has the seed 0"""
 TRAINERS = "accelerate", "transformers", "lightning"

@@ -6,13 +6,12 @@ its weight rises, so may the second, because a rise can look like a division by 
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from typing import NamedTuple
 
 import pytest
 import torch
-from hypothesis import event, given, settings
+from hypothesis import event, given
 from hypothesis import strategies as st
 from torch import Tensor
 
@@ -125,7 +124,6 @@ FURTHER = st.builds(
 
 @pytest.mark.parametrize("adds", SUMS)
 @pytest.mark.parametrize("parts", PARTS)
-@settings(max_examples=math.ceil(500 / (len(SUMS) * len(PARTS))))
 @given(first=FIRST, further=st.lists(FURTHER, min_size=1, max_size=3))
 def test_parts_have_the_whole_gradient_or_the_batch_is_whole(
     first: Term, further: list[Term], adds: str, parts: tuple[int, ...]

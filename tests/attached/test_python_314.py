@@ -23,6 +23,7 @@ pytestmark = [
     pytest.mark.real,
     pytest.mark.skipif(not shutil.which("micromamba"), reason="micromamba is not installed"),
     pytest.mark.timeout(900),
+    pytest.mark.long,
 ]
 ROOT = Path(__file__).parents[2]
 START = """

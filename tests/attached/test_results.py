@@ -13,7 +13,7 @@ from attached.compare import Comparison
 from attached.scripts import Habits
 from attached.test_loops import AT_BATCH, PLAIN, changed, press_ctrl_c_at
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("preloaded")]
 SAVING = 'if True:\n    save_file(plain.state_dict(), "model.tmp")'
 TRAINER = Habits("transformers").script()
 LIGHTNING = Habits("lightning").script()
@@ -101,6 +101,7 @@ def test_constrained_weights_are_the_same_everywhere(
     run.check_merged([0, 1])
     first, second = both.together.noted("weights")
     assert first == second
+    assert "replaced its weights" not in run.log(0) + run.log(1)
     saved = load_file(both.together.folder / "model.safetensors")["net.weight"]
     assert saved.tolist() == first
     assert eval(check, {"weight": saved})

@@ -178,6 +178,7 @@ INDICES_OF = {
 
 @pytest.mark.real
 @pytest.mark.parametrize("framework", EVALUATES_FIRST)
+@pytest.mark.usefixtures("preloaded")
 def test_workers_are_no_twins_after_an_evaluation(project: Project, framework: str) -> None:
     script = changed(Habits(framework).script(), *EVALUATES_FIRST[framework])
     both = Comparison(

@@ -36,6 +36,7 @@ for stage in range(2):
 
 
 @pytest.mark.parametrize("prepare", ["pass", "model = optimizer = None; gc.collect()"])
+@pytest.mark.usefixtures("preloaded")
 def test_nested_preparations_after_a_training(project: Project, prepare: str) -> None:
     """TRL nests them. If the model is freed there, the first training merges within the block."""
     both = Comparison(project, TWO_STAGES.format(prepare=prepare))

@@ -2,13 +2,37 @@
 
 import json
 import os
+import sys
 import time
 
 import torch
 from torch.utils import data
 
 SAMPLES = 120
-ME = int(os.environ.get("RANK", 0))
+try:
+    ME = int(os.environ["RANK"])
+except KeyError:  # the script runs alone
+    ME = 0
+modelled_s = []
+"""the times of the forward passes since the latest step"""
+
+
+def inject_step_times():
+    """Let a worker choose its parts by `modelled_s`, so that they do not depend on the load."""
+    chooser = sys.modules["decent.worker.parts.chooser"].PartChooser
+    on_step = chooser.on_step
+
+    def on_modelled_step(self, timed, now_s):
+        if sum(modelled_s):
+            timed = timed._replace(took_s=sum(modelled_s), without_core_s=0.0, growing_s=0.0)
+        modelled_s.clear()
+        on_step(self, timed, now_s)
+
+    chooser.on_step = on_modelled_step
+
+
+if "WITHOUT_PAUSES" not in os.environ and "decent.worker.parts.chooser" in sys.modules:
+    inject_step_times()
 
 
 def note(**values):
@@ -62,7 +86,8 @@ class Sums(torch.nn.Module):
         if self.training:
             note(read=i.tolist(), noise=torch.rand(()).item())
             if "WITHOUT_PAUSES" not in os.environ:
-                time.sleep(self.pause_s * len(i))
+                modelled_s.append(self.pause_s * len(i))
+                time.sleep(modelled_s[-1])
         device = self.net.weight.device
         return {"loss": torch.nn.functional.mse_loss(self.net(x.to(device)), labels.to(device))}
 

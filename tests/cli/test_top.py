@@ -29,7 +29,7 @@ def test_top_follows_a_run_of_another_process(tmp_path: Path) -> None:
             time.sleep(0.1)
         done = decent("top", str(run))
         assert done.exit_code == 0, done.stderr
-        assert launched.wait(30) == 0
+        assert launched.wait() == 0
     assert "training: 2 workers" in done.stderr
     assert "merged model (2 of 2 workers)" in done.stdout
     assert not (run / "status.json").exists()

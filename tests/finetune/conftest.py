@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Any
 
 import pytest
-
-os.environ["HF_HUB_OFFLINE"] = "1"
 
 TEXTS = [
     "The cat sat on the mat. The dog ran to the cat, and the cat ran up the tree.\n" * 9,

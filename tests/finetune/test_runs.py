@@ -16,6 +16,8 @@ from decent.files.run_folder import RunFolder
 from decent.learning.task import load, option_names
 from decent.observe import code_to_load
 
+pytestmark = pytest.mark.usefixtures("preloaded")
+
 TASK = option_names("finetune")
 
 

@@ -118,6 +118,7 @@ def test_a_killed_script_resumes_with_its_method(
 
 
 @pytest.mark.parametrize("release", ["04b5e068", "efc0e2ed", "b8c14e86"])
+@pytest.mark.usefixtures("preloaded")
 def test_an_interrupted_trainer_resumes(release: str, stored: Stored) -> None:
     """The script knows nothing of decent. It fails unless it ends with the right weights."""
     check_resumes(stored(release, "broken-trainer"), stored(release, "trainer.py"), 320)

@@ -54,7 +54,7 @@ def classifier(kind=hf.Trainer, held_out=None, **options):
 
 def lora():
     return trl.SFTTrainer(
-        "EleutherAI/pythia-14m",
+        os.environ["BASE"],
         trl.SFTConfig("out", bf16=False, **ARGUMENTS),
         train_dataset=Dataset.from_dict({"input_ids": tokens(16, 0)}),
         eval_dataset=Dataset.from_dict({"input_ids": tokens(HELD_OUT, 1)}),

@@ -8,14 +8,18 @@ from pathlib import Path
 
 import pytest
 from attached.compare import Comparison
+from finetune.conftest import base as base
 from real.runs import Project
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("preloaded")]
 DIVIDED = "classifier", "lora", "translator"
 WHOLE = "own loss", "random collator", "other data"
 
 
-def test_figures_stay_the_same_with_fewer_batches_at_each_worker(tmp_path: Path) -> None:
+def test_figures_stay_the_same_with_fewer_batches_at_each_worker(
+    tmp_path: Path, base: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("BASE", str(base))
     project = Project(tmp_path)
     script = Path(__file__).with_name("evaluating.py").read_text()
     Comparison(project, script).run_together(2).check_merged([0, 1])

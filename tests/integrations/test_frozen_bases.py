@@ -12,7 +12,7 @@ from real.conftest import project as project
 from real.runs import Project, Run
 from safetensors.torch import load_file
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("preloaded")]
 
 
 def checkpoints_of(run: Run) -> list[Path]:

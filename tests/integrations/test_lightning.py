@@ -10,7 +10,7 @@ from launcher.jobs import Job, config
 from decent.model.model_file import load_state
 from integrations.common import DIES_ONCE, dies_and_comes_back, require_whole_epochs
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("preloaded")]
 
 FAILS = """
 from lightning.pytorch import Callback

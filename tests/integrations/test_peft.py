@@ -16,7 +16,7 @@ from decent.model.low_rank import LowRankUpdate, cut_to_rank, factor_pairs, mean
 peft = pytest.importorskip("peft")
 transformers = pytest.importorskip("transformers")
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("preloaded")]
 
 SCRIPT = """
 import os

@@ -14,6 +14,8 @@ import pytest
 from launcher.averaging import Probe, check_one_model, until
 from launcher.jobs import PATIENCE_S, alive, below
 
+pytestmark = pytest.mark.long
+
 pytest.importorskip("ray")
 
 

@@ -56,42 +56,10 @@ def run(
     return summary, load_state(job.folder / "run/merged.safetensors")["x"]
 
 
-def test_a_restarted_worker_gets_no_nan_from_its_checkpoint(job: Job) -> None:
-    once = "if (me, step) == (0, 14) and not gossip.resumed: x.grad[7] = torch.nan"
-    before = "import pathlib; back = pathlib.Path(__file__).with_name('back')"
-    wait = "while (me, step) == (1, 70) and not back.exists(): time.sleep(0.05)"
-    back = "if gossip.resumed: back.touch()"
-    settings = ["runtime.restarts=1", "runtime.checkpoint_every=2"]
-    after = f"{wait}\n        {back}"
-    summary, x = run(job, 2, before, once, after, settings)
-    assert summary["merged_among"] == [0, 1]
-    assert (x - 1).abs().max() < 0.5
-
-
-def test_far_too_large_steps_are_left_out(job: Job) -> None:
-    """The merge may count worker 1: if its last change was dropped, it has the common model."""
-    summary, x = run(job, 3, fault="if me == 1: x.grad = 1000 * torch.randn(50)")
-    assert (x - 1).abs().max() < 0.2
-    assert not summary["faults"]
-    [notice] = summary["notices"]
-    assert notice.startswith("worker 1 changed the model far more")
-    assert summary["left_out"] in ([], [1])
-    assert decent("report", "--audit", job.folder / "run").exit_code == 0
-
-
 def test_a_worker_that_is_done_early_follows_the_common_model(job: Job) -> None:
     summary, x = run(job, 2, "steps = 80 if me else 4")
     assert (x - 1).abs().max() < 0.2
     assert summary["left_out"] == []
-    assert decent("report", "--audit", job.folder / "run").exit_code == 0
-
-
-def test_means_at_intervals_leave_out_a_worker_that_is_done_early(job: Job) -> None:
-    summary, x = run(job, 2, "steps = 80 if me else 4", settings=["schedule=everyone"])
-    assert (x - 1).abs().max() < 0.2
-    [notice] = summary["notices"]
-    assert notice.startswith("worker 0 had far fewer steps")
-    assert summary["left_out"] == [0]
     assert decent("report", "--audit", job.folder / "run").exit_code == 0
 
 

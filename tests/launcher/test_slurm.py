@@ -17,6 +17,8 @@ import pytest
 
 from launcher.averaging import Probe, check_one_model, until
 
+pytestmark = pytest.mark.long
+
 DAEMONS = "munged", "slurmctld", "slurmd"
 CONFIGURATION = """
 ClusterName=test

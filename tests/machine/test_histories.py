@@ -12,9 +12,11 @@ import os
 from collections import Counter
 from random import Random
 
+from hypothesis import settings
+
 from machine.world import Computer, Hardware, World
 
-HISTORIES = int(os.environ.get("EXAMPLES", 600))
+HISTORIES = int(os.environ.get("EXAMPLES", 12 * settings.default.max_examples))
 EVENTS = [*3 * ["start"], "ctrl_c", "power_cut", "sleep", "wake", "restart", "cut_off", "reconnect"]
 PAUSES_S = 0, 1, 2, 4, 7, 15, 30
 ONCE_BROKEN = 811, 3299, 3745, 4783, 5152, 5449, 7024, 7218, 8509

@@ -22,7 +22,7 @@ SPEEDS = 1.0, 0.97, 0.94, 0.91, 0.88
 """As in a real run, the workers' rounds end at different times."""
 CELL = MODULES["Cell"]("images", lr=0.04, steps=200, workers=5, bits=4, speeds=SPEEDS)
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
 def train(**fields: Any) -> tuple[float, list[bool]]:

@@ -52,12 +52,14 @@ FAULTS: dict[str, tuple[str, object, str, Any]] = {
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("cell", CELLS)
+@pytest.mark.long(unless=["images, divided and late", "slow private partner", "mild skew"])
 def test_a_cell_reaches_its_loss(cell: str) -> None:
     assert check(cell).ok
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.long
 def test_a_planted_fault_is_found(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     cell, *replacement = FAULTS[fault]
     monkeypatch.setattr(*replacement)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
 import torch
 from attached.compare import Comparison
 from attached.scripts import Habits
 from attached.test_loops import press_ctrl_c_at
 
 from real.runs import Project
+
+pytestmark = pytest.mark.real
 
 
 def test_a_plain_loop_is_divided_and_resumes_where_it_was_stopped(project: Project) -> None:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 from cli.conftest import decent
 
 from real.runs import Project, Run, read_lines
+
+pytestmark = pytest.mark.real
 
 PLAIN = """
 import os, random, sys

@@ -11,6 +11,8 @@ import pytest
 import decent
 from decent.files import journal
 
+pytestmark = pytest.mark.real
+
 DIES = """
 import os
 import decent

@@ -10,6 +10,8 @@ import pytest
 from decent.files.records import Status
 from real.runs import Project, Run
 
+pytestmark = pytest.mark.real
+
 SAMPLES = 151
 EPOCHS = f"""
 import time, torch, decent

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import signal
 
+import pytest
 from launcher.jobs import below
 
 from decent.files.records import Status
 from real.learner import START, STRIDE
 from real.runs import Project, send
+
+pytestmark = pytest.mark.real
 
 KILLED = "killed by signal 9 (SIGKILL)"
 TWO_DIE = """

@@ -7,6 +7,7 @@ it needs a token, encrypts, and chooses the limits of a network.
 
 from __future__ import annotations
 
+import pytest
 import torch
 from cli.conftest import decent
 
@@ -14,6 +15,8 @@ from decent.files.writing import read_json
 from decent.launcher.rendezvous import RendezvousAddress
 from decent.transport.configured import WHOLE_MERGE_BYTES
 from real.runs import Command, Project, Run
+
+pytestmark = pytest.mark.real
 
 
 def start_host(

@@ -5,10 +5,14 @@ from __future__ import annotations
 import signal
 from contextlib import closing
 
+import pytest
+
 from decent.files.run_folder import RunFolder
 from decent.launcher.rendezvous import RendezvousAddress
 from decent.transport.rendezvous_server import RendezvousServer
 from real.runs import Command, Project, Run, send, wait_until
+
+pytestmark = pytest.mark.real
 
 SLEEPER = """
 import pathlib, sys, time

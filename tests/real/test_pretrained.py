@@ -11,6 +11,8 @@ from safetensors.torch import load_file
 
 from real.runs import Project
 
+pytestmark = pytest.mark.real
+
 MODEL = "EleutherAI/pythia-14m"
 UNREACHABLE = f"{MODEL} cannot be downloaded: the model hub does not answer"
 DOWNLOAD = f"""

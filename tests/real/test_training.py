@@ -15,6 +15,8 @@ from decent.worker.means.intervals import MERGE_ERROR
 from real.learner import START, STRIDE
 from real.runs import Project, Run, read_lines
 
+pytestmark = pytest.mark.real
+
 FILES = [
     "endpoint.json",
     "ledger.jsonl",

@@ -1,82 +1,51 @@
-"""The hooks of pytest that select a part, keep real runs apart, and judge skipped tests."""
+"""The hooks of pytest that choose and order the tests, and judge those that are skipped."""
 
 from __future__ import annotations
 
 from collections.abc import Generator
-from pathlib import Path
 
 import pytest
 
-from suite import guard, skips
-from suite.parts import PARTS, TESTS, is_real_run, part_of, parts_in
+from suite import skips
 
-IS_REAL_RUN = pytest.StashKey[bool]()
 Report = pytest.TestReport | pytest.CollectReport
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", choices=list(PARTS), help="run only the tests of this part")
+    parser.addoption("--long", action="store_true", help="add the long tests, and more examples")
     parser.addoption(
         "--strict-skips", action="store_true", help="fail for an unknown reason to skip"
     )
-    parser.addoption("--skips-to", type=Path, help="list the skipped tests in this file")
-
-
-def pytest_configure() -> None:
-    guard.install()
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Import nothing from a file or folder that has no test of the chosen part."""
-    chosen = PARTS.get(config.getoption("part"))
-    if not collection_path.is_relative_to(TESTS):  # an environment has tests of its libraries
-        return None
-    paths = [collection_path, *collection_path.rglob("*.py")]
-    files = [path for path in paths if path.match("test_*.py")]
-    if chosen is None or not files:
-        return None
-    if any(chosen in parts_in(_below_tests(file), file.read_text("utf-8")) for file in files):
-        return None
-    return True
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item], config: pytest.Config) -> None:
-    """Keep the tests of the chosen part, and group them for the processes of pytest-xdist.
-
-    All real runs are one group, so they run one at a time. They take longest, and start first.
-    Any other file is a group, because its tests share fixtures.
-    """
-    chosen = PARTS.get(config.getoption("part"))
-    kept = []
-    for item in items:
-        file = _below_tests(item.path)
-        marked = item.get_closest_marker("real") is not None
-        part = part_of(file, item.name, marked)
-        if chosen in (None, part):
-            kept.append(item)
-        elif part not in parts_in(file, item.path.read_text("utf-8")):
-            raise pytest.UsageError(f"no part runs {item.nodeid}: write pytest.mark.real in {file}")
-        item.stash[IS_REAL_RUN] = is_real_run(file, part, marked)
-        group = "real" if item.stash[IS_REAL_RUN] else item.path.stem
-        item.add_marker(pytest.mark.xdist_group(group))
-    items[:] = sorted(kept, key=lambda item: not item.stash[IS_REAL_RUN])
+    """Leave out the long tests. Begin with real runs, so that short tests fill the cores later."""
+    if not config.getoption("long"):
+        if not any("::" in each for each in config.args):  # else some cases were not collected
+            _check_short_cases(items)
+        config.hook.pytest_deselected(items=[*filter(_is_long, items)])
+        items[:] = [item for item in items if not _is_long(item)]
+    with_runs = {item.path for item in items if item.get_closest_marker("real")}
+    items.sort(key=lambda item: item.path not in with_runs)
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
-    """Fail a test that starts workers or commands, itself or by a fixture, and is no real run."""
-    yield
-    if guard.started and not item.stash[IS_REAL_RUN]:
-        pytest.fail(
-            f"this test starts {guard.started[0]} as a process, next to other tests. Give it the "
-            "mark `pytest.mark.real`, or test the same without a process",
-            pytrace=False,
-        )
+def _short_cases(item: pytest.Item) -> set[str]:
+    """Return the ids of those cases of a long test that always run."""
+    function = item.nodeid.partition("[")[0]
+    cases = (case for mark in item.iter_markers("long") for case in mark.kwargs.get("unless", ()))
+    return {f"{function}[{case}]" for case in cases}
 
 
-def pytest_runtest_logstart() -> None:
-    guard.started.clear()
+def _is_long(item: pytest.Item) -> bool:
+    return item.get_closest_marker("long") is not None and item.nodeid not in _short_cases(item)
+
+
+def _check_short_cases(items: list[pytest.Item]) -> None:
+    """Keep a renamed case from leaving CI unnoticed."""
+    missing = set().union(*map(_short_cases, items)) - {item.nodeid for item in items}
+    if missing:
+        raise pytest.UsageError(f"a mark `long` names a case that does not exist: {min(missing)}")
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
@@ -89,19 +58,13 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, R
     return _judge_skip((yield), collector.config)
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    if file := terminalreporter.config.getoption("skips_to"):
-        skipped = terminalreporter.stats.get("skipped", [])
-        file.write_text("".join(f"{each.nodeid}: {_reason(each)}\n" for each in skipped), "utf-8")
-
-
 def _judge_skip(report: Report, config: pytest.Config) -> Report:
     is_skip = report.skipped and not hasattr(report, "wasxfail")
     if is_skip and config.getoption("strict_skips") and not skips.is_known(_reason(report)):
         report.outcome = "failed"
         report.longrepr = (
             f"skipped without a known reason: {_reason(report)}\nLet CI install what is missing "
-            "(tests/suite/parts.py). If it cannot, add the reason to tests/suite/skips.py."
+            "(.ci/run). If it cannot, add the reason to tests/suite/skips.py."
         )
     return report
 
@@ -109,7 +72,3 @@ def _judge_skip(report: Report, config: pytest.Config) -> Report:
 def _reason(skipped: Report) -> str:
     _, _, reason = skipped.longrepr
     return reason.removeprefix("Skipped: ")
-
-
-def _below_tests(file: Path) -> str:
-    return file.relative_to(TESTS).as_posix()

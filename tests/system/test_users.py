@@ -18,9 +18,11 @@ from system.machines import WINE, Machine, until
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 MISSING = [f"{each} is not installed" for each in ("wine", "micromamba") if not shutil.which(each)]
 needs_wine = pytest.mark.skipif(
-    not WINE.exists(), reason=MISSING[0] if MISSING else "run `make test PART=wine`"
+    not WINE.exists(), reason=MISSING[0] if MISSING else "run `make .wine/python`"
 )
-on_both = pytest.mark.parametrize("system", ["portable", pytest.param("wine", marks=needs_wine)])
+on_both = pytest.mark.parametrize(
+    "system", ["portable", pytest.param("wine", marks=[needs_wine, pytest.mark.long])]
+)
 
 SCRIPT = """
 import os, pathlib, signal, sys, time

@@ -93,9 +93,7 @@ def start(*command: str) -> tuple[subprocess.Popen[str], str]:
 
 
 def test_a_round_trip_takes_twice_the_latency(bed: Testbed) -> None:
-    took_s = ping(bed, 0)
-    assert took_s is not None
-    assert 0.04 <= took_s < 0.12
+    assert 0.04 <= min(ping(bed, 0) for _ in range(10)) < 0.12  # load delays only some
     bed.set(0, 1, "latency=60ms")
     took_s = ping(bed, 0)
     assert took_s is not None

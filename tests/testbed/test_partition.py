@@ -20,6 +20,8 @@ from decent.observe.audit.balance import audit
 from decent.observe.audit.ledgers import read_entries
 from decent.topology import Link, family
 
+pytestmark = pytest.mark.long
+
 
 def _gather(home: Path, workers: int) -> Path:
     """Copy the files of all workers from their run folders into `home`/all, and return that."""

@@ -18,6 +18,8 @@ from decent.testing import Cluster, systems
 
 
 def examples(count: int) -> settings:
+    """Return settings for `count` examples with --long, and for fewer without."""
+    count = max(min(count, 3), count * settings.default.max_examples // 50)
     more = os.environ.get("EXAMPLES")
     return settings(
         deadline=None,

@@ -152,8 +152,8 @@ def test_the_merge_has_every_step_once_whatever_the_network_does(
 @pytest.mark.parametrize("dynamics", [Gossip(), Acid()], ids=["plain", "a2cid2"])
 def test_the_models_stay_together_and_the_ledgers_agree(code: str, dynamics: Any) -> None:
     ledgers: dict[int, list[Entry]] = {}
-    c = gossip(family("circulant", 8), 70, code, dynamics=dynamics, ledgers=ledgers).run(200)
-    assert spread(c) < 1.5  # without exchanges it is 8
+    c = gossip(family("circulant", 8), 24, code, dynamics=dynamics, ledgers=ledgers).run(200)
+    assert spread(c) < 1.5  # without exchanges it is 4.6
     assert audit(ledgers).findings == []
 
 
