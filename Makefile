@@ -52,8 +52,8 @@ demo:
 JOBS ?= $(shell $(PYTHON) -c 'import os; print(min(8, 2 * os.cpu_count()))')
 PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder
 CORE := dynamics machine merge schedule transport \
-	$(patsubst %,real/test_%.py,attached training) \
-	$(patsubst %,worker/test_%.py,conservation exchanges gossip merge)
+	$(patsubst %,real/test_%.py,attached faults training) \
+	$(patsubst %,worker/test_%.py,conservation dense exchanges gossip reduction)
 test:
 	@$(call timed,set-up,$(MAKE) --no-print-directory PIP_OPTIONS=--no-compile \
 		$(if $(PART),$(DEV),$(TEST)))

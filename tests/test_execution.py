@@ -59,6 +59,7 @@ def stored(folder: Path) -> dict[str, Any]:
     return summary
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_the_program_in_the_documentation_trains_with_real_processes() -> None:
     """It does not check `__name__`, which multiprocessing asks for."""
@@ -122,6 +123,7 @@ def test_a_simulation_gives_what_the_command_gives(capfd: pytest.CaptureFixture[
     assert names[0] == names[1]
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_an_interrupted_run_resumes() -> None:
     pressed = list[bool]()

@@ -21,6 +21,7 @@ PROGRAMS = {
 }
 
 
+@pytest.mark.long(unless=["centres"])
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_the_code_of_each_page_works(
     program: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -107,6 +107,7 @@ def survive(data: st.DataObject, averaging: Any, **kinds: bool) -> None:
     assert report.balanced, report.findings[:3]
 
 
+@pytest.mark.long(unless=["all"])
 @pytest.mark.parametrize("averaging", ["all", "pairs"])
 @examples(8)
 @given(data=st.data())

@@ -26,4 +26,4 @@ jobs:
           cache: pip
       - run: python -m pip install "pip>=25.1"
       - run: python -m pip install -c constraints.txt -e . --group dev
-      - run: python -m pytest tests/system
+      - run: python -m pytest --long tests/system

@@ -44,6 +44,7 @@ def sizes(notes: Notes) -> list[int]:
     return [len(each["read"]) for each in notes]
 
 
+@pytest.mark.long
 def test_parts_follow_the_time_of_the_card_in_few_even_sizes(project: Project) -> None:
     fast, slow = train(project, "sample_s=0.003,0.009 new_s=0.6 epochs=7")
     assert 42 <= sorted(sizes(fast)[-5:])[2] <= 52
@@ -53,6 +54,7 @@ def test_parts_follow_the_time_of_the_card_in_few_even_sizes(project: Project) -
     assert [each["step"] for each in fast] == [each["step"] for each in slow]
 
 
+@pytest.mark.long(unless=["sample_s=0.002 pause_s=1 epochs=5-pauses"])
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
@@ -83,6 +85,7 @@ def test_a_machine_that_does_not_help_is_left_out(project: Project) -> None:
     assert "worker 1 had no part of the last steps: a step takes" in notice
 
 
+@pytest.mark.long(unless=["rooms0"])
 @pytest.mark.parametrize("rooms", [(64, 40), (20, 64), (40, 40)])
 def test_a_small_card_takes_a_small_part(project: Project, rooms: tuple[int, int]) -> None:
     workers = train(project, f"room={rooms[0]},{rooms[1]} epochs=2")
@@ -110,11 +113,13 @@ def test_samples_that_no_card_has_room_for_are_named(project: Project) -> None:
     assert "memory for only 32 of the 64 samples" in notice
 
 
+@pytest.mark.long
 def test_a_later_lack_of_memory_lowers_the_part(project: Project) -> None:
     _, small = train(project, "room=64,24 shrinks_at=12 sample_s=0.003")
     assert sizes(small)[-1] == 16
 
 
+@pytest.mark.long(unless=["room=64,20 batch=256"])
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -163,6 +168,7 @@ trainer.train()
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("full_at", [0, 5])
 @pytest.mark.usefixtures("preloaded")
 def test_a_trainer_that_finds_its_batch_size_takes_part(project: Project, full_at: int) -> None:
@@ -192,6 +198,7 @@ def test_a_halved_batch_that_decent_cannot_replace_is_named(project: Project) ->
     assert "worker 1 has lacked memory, and decent could not give it a smaller part" in notice
 
 
+@pytest.mark.long(unless=["12"])
 @pytest.mark.parametrize("shrinks_at", [0, 12])
 def test_a_card_that_spills_takes_what_fits(project: Project, shrinks_at: int) -> None:
     arguments = f"room=64,20 spills=8 shrinks_at={shrinks_at} tells_memory=1"
@@ -201,6 +208,7 @@ def test_a_card_that_spills_takes_what_fits(project: Project, shrinks_at: int) -
     assert project.run.summary["notices"] == []
 
 
+@pytest.mark.long(unless=["20"])
 @pytest.mark.parametrize("room", [1, 20])
 def test_cards_that_need_to_spill_lose_no_samples(project: Project, room: int) -> None:
     workers = train(project, f"room={room} spills=2 tells_memory=1 epochs=3")
@@ -208,6 +216,7 @@ def test_cards_that_need_to_spill_lose_no_samples(project: Project, room: int) -
     assert project.run.summary["notices"] == []
 
 
+@pytest.mark.long(unless=["'0'-True"])
 @pytest.mark.parametrize(("value", "is_shared"), [("'0'", True), ("os.environ['RANK']", False)])
 def test_a_script_that_chooses_one_gpu_for_all_workers_is_warned(
     project: Project, monkeypatch: pytest.MonkeyPatch, value: str, is_shared: bool
@@ -219,12 +228,14 @@ def test_a_script_that_chooses_one_gpu_for_all_workers_is_warned(
     assert ["worker 1 may share a GPU" in each for each in notices] == [True] * is_shared
 
 
+@pytest.mark.long
 def test_a_size_that_the_script_cannot_bear_ends_no_run(project: Project) -> None:
     workers = train(project, "multiple=32 sample_s=0.002,0.0035")
     assert "starts again with multiples of 32" in project.run.log(0) + project.run.log(1)
     assert workers[0][-1]["loss"] < 0.01
 
 
+@pytest.mark.long
 def test_workers_that_all_fail_on_their_parts_keep_their_training(project: Project) -> None:
     fails = "if step == 30 and len(batch['i']) < 8: toy.time.sleep(1); raise ValueError"
     script = changed(PLAIN, "optimizer.step()", f"{fails}\n            optimizer.step()")
@@ -244,6 +255,7 @@ def test_different_batch_sizes_stop_the_run(project: Project) -> None:
     assert not any("saved" in each[-1] for each in workers if each)
 
 
+@pytest.mark.long(unless=["0"])
 @pytest.mark.parametrize("shorter", [0, 1])
 def test_different_numbers_of_steps_are_named(project: Project, shorter: int) -> None:
     workers = launch(project, "sample_s=0.002 epochs=" + ("2,6", "6,2")[shorter])
@@ -263,6 +275,7 @@ def test_an_error_that_is_not_due_to_the_part_ends_the_run(project: Project) -> 
     assert all("AssertionError: a bug" in run.faults[me] for me in (0, 1))
 
 
+@pytest.mark.long(unless=["plain"])
 @pytest.mark.parametrize("framework", ["plain", "transformers"])
 @pytest.mark.usefixtures("preloaded")
 def test_the_files_of_another_worker_replace_those_of_a_dead_first(

@@ -76,6 +76,7 @@ REPAIRED = {
 }
 
 
+@pytest.mark.long(unless=["gradients without backward()", "parts that the script skips"])
 @pytest.mark.parametrize("habit", REPAIRED)
 def test_a_habit_is_served(project: Project, habit: str) -> None:
     both = Comparison(project, REPAIRED[habit])
@@ -174,6 +175,7 @@ for loader in (
 """
 
 
+@pytest.mark.long
 def test_trials_are_those_alone_and_augmentations_differ(project: Project) -> None:
     both = Comparison(project, TRIALS)
     both.run_alone()

@@ -98,11 +98,13 @@ def check_same_view(tmp_path: Path, python: Path | str, script: str) -> None:
     assert contents_of(folder) == before
 
 
+@pytest.mark.long(unless=["folders"])
 @pytest.mark.parametrize("script", [SCRIPT, LISTING], ids=["files", "folders"])
 def test_the_script_sees_what_it_sees_alone(tmp_path: Path, script: str) -> None:
     check_same_view(tmp_path, sys.executable, script)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not shutil.which("micromamba"), reason="micromamba is not installed")
 @pytest.mark.parametrize("version", ["3.13", "3.14"])
 def test_folders_are_listed_alike_by_a_newer_python(tmp_path: Path, version: str) -> None:

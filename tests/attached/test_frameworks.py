@@ -21,6 +21,7 @@ SEEDS = range(1, int(os.environ.get("EXAMPLES", 3)))
 TRAINERS = "accelerate", "transformers", "lightning"
 
 
+@pytest.mark.long(unless=["fabric-0", "accelerate-1", "transformers-1", "lightning-1"])
 @pytest.mark.parametrize(
     ("framework", "seed"), [("fabric", 0), *((each, seed) for each in TRAINERS for seed in SEEDS)]
 )
@@ -42,6 +43,7 @@ toy.note(freed=[each() is None for each in kept])
 """
 
 
+@pytest.mark.long(unless=["plain"])
 @pytest.mark.parametrize("framework", ["plain", *TRAINERS])
 def test_a_script_ends_within_an_epoch_and_frees_its_model(
     project: Project, framework: str
@@ -80,6 +82,7 @@ def test_a_trigger_of_the_main_process_ends_all_workers(project: Project) -> Non
     both.check_saved_is_merged()
 
 
+@pytest.mark.long
 def test_a_barrier_waits_for_a_main_process_with_other_data(project: Project) -> None:
     """After the barrier, the script expects the file that the main process writes."""
     slow_save = 'toy.time.sleep(1); os.replace("model.tmp"'
@@ -87,6 +90,7 @@ def test_a_barrier_waits_for_a_main_process_with_other_data(project: Project) ->
     Comparison(project, script).run_together(2, "work.data=private").check_merged([0, 1])
 
 
+@pytest.mark.long(unless=["transformers"])
 @pytest.mark.parametrize("framework", ["transformers", "lightning"])
 def test_a_stopped_trainer_resumes(project: Project, framework: str) -> None:
     both = Comparison(project, press_ctrl_c_at(20) + Habits(framework, accumulated=1).script())
@@ -133,6 +137,7 @@ def test_a_trainers_checkpoint_is_enough_at_one_worker(project: Project) -> None
     assert max(both.together.noted("loss")) < 2 * both.alone.noted("loss")[0]
 
 
+@pytest.mark.long(unless=["transformers"])
 @pytest.mark.parametrize("framework", ["transformers", "lightning"])
 def test_trainers_in_pairs_save_the_merged_model(project: Project, framework: str) -> None:
     both = Comparison(project, Habits(framework).script())
@@ -141,6 +146,7 @@ def test_trainers_in_pairs_save_the_merged_model(project: Project, framework: st
     both.check_saved_is_merged()
 
 
+@pytest.mark.long
 def test_a_trainer_goes_on_without_a_killed_worker(project: Project) -> None:
     both = Comparison(project, KILLED + Habits("transformers", size=1, accumulated=8).script())
     both.run_alone()
@@ -165,6 +171,7 @@ AGAIN = {
 }
 
 
+@pytest.mark.long(unless=["Lightning's search for a rate"])
 @pytest.mark.parametrize("habit", AGAIN)
 def test_a_trainer_that_trains_twice(project: Project, habit: str) -> None:
     both = Comparison(project, AGAIN[habit])

@@ -78,6 +78,7 @@ def reported_to_true(
     return estimate and estimate[1] / alone_s
 
 
+@pytest.mark.long(unless=["buckets"])
 @pytest.mark.parametrize("lengths", LENGTHS)
 def test_most_trainings_get_an_estimate_within_a_tenth(lengths: str) -> None:
     ratios = [reported_to_true(lengths, *each) for each in product([2, 4], [0, 0.2], range(10))]

@@ -122,6 +122,7 @@ FURTHER = st.builds(
 )
 
 
+@pytest.mark.long(unless=["parts1-plus"])
 @pytest.mark.parametrize("adds", SUMS)
 @pytest.mark.parametrize("parts", PARTS)
 @given(first=FIRST, further=st.lists(FURTHER, min_size=1, max_size=3))

@@ -47,6 +47,7 @@ def changed(script: str, *pairs: str) -> str:
     return script
 
 
+@pytest.mark.long(unless=["plain-1", "torchrun-1"])
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("framework", ["plain", "torchrun"])
 def test_a_generated_script(project: Project, framework: str, seed: int) -> None:
@@ -106,6 +107,7 @@ DIVIDED = {
 }
 
 
+@pytest.mark.long(unless=["a schedule-free optimizer"])
 @pytest.mark.parametrize("habit", DIVIDED)
 def test_other_habits(project: Project, habit: str) -> None:
     both = Comparison(project, DIVIDED[habit])
@@ -126,6 +128,7 @@ WHOLE = {
 }
 
 
+@pytest.mark.long(unless=["compares the samples"])
 @pytest.mark.parametrize("reason", WHOLE)
 def test_steps_that_cannot_be_divided(project: Project, reason: str) -> None:
     both = Comparison(project, WHOLE[reason])
@@ -155,6 +158,7 @@ def test_batches_without_a_loader_differ(project: Project) -> None:
     both.check_saved_is_merged()
 
 
+@pytest.mark.long
 def test_a_second_split_and_model_are_the_same_at_all_workers(project: Project) -> None:
     split = "\ntoy.note(split=torch.randperm(9).tolist())\n"
     second = changed(
@@ -167,6 +171,7 @@ def test_a_second_split_and_model_are_the_same_at_all_workers(project: Project) 
     both.check_saved_is_merged()
 
 
+@pytest.mark.long
 def test_a_script_may_train_before_it_imports_its_use_of_decent(project: Project) -> None:
     later = "import decent\ndef join(*given):\n    with decent.Gossip(*given) as own: own.step()"
     (project.folder / "later.py").write_text(later)
@@ -174,6 +179,7 @@ def test_a_script_may_train_before_it_imports_its_use_of_decent(project: Project
     Comparison(project, script).run_together(2).check_merged([0, 1])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_a_child_process_may_train(project: Project, method: str) -> None:
     script = (
@@ -200,6 +206,7 @@ def test_a_user_may_end_a_worker_early(project: Project, request_: str) -> None:
     both.check_saved_is_merged()
 
 
+@pytest.mark.long
 def test_a_deadline_ends_the_loop_and_the_script_saves(project: Project) -> None:
     """The pauses alone would take a minute."""
     pause = "import toy\ntoy.Sums.pause_s = 0.01\n"
@@ -220,6 +227,7 @@ subprocess.run([sys.executable, "-m", {!r}, {!r}], check=True)
 """
 
 
+@pytest.mark.long(unless=["accelerate.commands.launch"])
 @pytest.mark.parametrize("launcher", ["torch.distributed.run", "accelerate.commands.launch"])
 def test_a_command_may_start_its_script_through_a_launcher(project: Project, launcher: str) -> None:
     """The launcher is a module here, started with `python -m`."""
@@ -251,6 +259,7 @@ FRIENDS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("friend_who", FRIENDS)
 def test_a_friend_gets_the_same_files(
     project: Project, place: RendezvousAddress, friend_who: str

@@ -378,6 +378,7 @@ FEW_LABELS: dict[str, Callable[[Batch, Tensor], Tensor]] = {
 }
 
 
+@pytest.mark.long(unless=["by task"])
 @pytest.mark.parametrize("name", FEW_LABELS)
 def test_parts_without_labels_are_left_out(name: str) -> None:
     workers = Workers(lambda b: FEW_LABELS[name](b, b.x[:, 0] > 0), (2,) * 8)
@@ -401,6 +402,7 @@ OVER_TOKENS: dict[str, Callable[[Batch, Tensor], Tensor]] = {
 }
 
 
+@pytest.mark.long(unless=["masked-(12, 4)"])
 @pytest.mark.parametrize("parts", [(8, 8), (12, 4), (4, 4, 4, 4)], ids=str)
 @pytest.mark.parametrize("name", OVER_TOKENS)
 def test_long_and_short_samples_weigh_as_in_the_whole_batch(

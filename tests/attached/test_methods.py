@@ -30,6 +30,7 @@ CASES = {
 }
 
 
+@pytest.mark.long(unless=["gossip with the dense code", "local SGD", "DiLoCo", "a single merge"])
 @pytest.mark.parametrize("case", CASES)
 def test_a_plain_loop_is_divided_and_saves_the_merged_model(project: Project, case: str) -> None:
     averaging, workers, script = CASES[case]

@@ -69,6 +69,7 @@ HABITS = ["never waits", "prints its loss", "copies from ordinary memory"]
 LOOPS = [*product([0.02, 0.2], [0.0, 0.05, 0.2, 0.8], HABITS, [0.0, 8.0])]
 
 
+@pytest.mark.long(unless=["1"])
 @pytest.mark.parametrize("workers", [1, 2, 4])
 def test_a_part_takes_as_long_as_without_decent_and_the_gain_is_true(
     workers: int, monkeypatch: pytest.MonkeyPatch
@@ -184,6 +185,7 @@ print("TOOK", time.perf_counter() - began_s)
 """
 
 
+@pytest.mark.long(unless=["1"])
 @pytest.mark.real
 @pytest.mark.parametrize("hosts", [1, 2])
 def test_the_gain_counts_the_time_after_the_last_step(

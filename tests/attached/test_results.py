@@ -44,6 +44,7 @@ def distance(ours: dict[str, torch.Tensor], merged: dict[str, torch.Tensor]) -> 
     return float(torch.dist(*vectors) / vectors[1].norm())
 
 
+@pytest.mark.long(unless=["weights written in place"])
 @pytest.mark.parametrize("end", ENDS)
 def test_the_summary_says_how_far_the_result_is_from_the_merged_model(
     project: Project, end: str
@@ -58,6 +59,7 @@ def test_the_summary_says_how_far_the_result_is_from_the_merged_model(
     assert len({*both.together.noted("loss")}) == 1
 
 
+@pytest.mark.long(unless=["plain"])
 @pytest.mark.parametrize("script", [f"{PLAIN}model.half()", TRAINER], ids=["plain", "Trainer"])
 def test_an_unchanged_result_gets_no_remark(project: Project, script: str) -> None:
     assert "changed_after_merge" not in Comparison(project, script).run_together(2).summary
@@ -82,6 +84,7 @@ def constrained(habits: Habits, write: str) -> str:
     return changed(script, "def prepare_data", f"{hook}        {write}\n\n    def prepare_data")
 
 
+@pytest.mark.long(unless=["habits1-norm-all"])
 @pytest.mark.parametrize(
     ("habits", "constraint", "averaging"),
     [
@@ -213,6 +216,7 @@ STOPPING = {
 }
 
 
+@pytest.mark.long(unless=["transformers"])
 @pytest.mark.parametrize("framework", STOPPING)
 def test_early_stopping_is_no_warning(project: Project, framework: str) -> None:
     run = Comparison(project, STOPPING[framework]).run_together(2)

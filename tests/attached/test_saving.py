@@ -51,6 +51,7 @@ def run(folder: Path, script: str) -> list[str]:
     return subprocess.check_output(command, cwd=folder, text=True).split()
 
 
+@pytest.mark.long
 def test_a_worker_saves_before_or_after_the_main_process(tmp_path: Path) -> None:
     early, late = tmp_path / "early", tmp_path / "late"
     start(early, "worker")(1)

@@ -98,6 +98,7 @@ def test_splits_and_samplers_are_common_and_augmentations_are_not(project: Proje
     assert not {*noted("secret", 0)[0]} & {*noted("secret", 1)[0]}
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_a_resumed_run_has_its_split(project: Project) -> None:
     both = Comparison(project, SOURCES + "toy.note(split=draw())\n" + press_ctrl_c_at(20) + PLAIN)
@@ -125,6 +126,7 @@ class Own:
 """
 
 
+@pytest.mark.long(unless=["a subset"])
 @pytest.mark.real
 @pytest.mark.parametrize("leak", LEAKS)
 def test_a_split_that_cannot_be_seeded_is_named(project: Project, leak: str) -> None:
@@ -176,6 +178,7 @@ INDICES_OF = {
 }
 
 
+@pytest.mark.long(unless=["accelerate"])
 @pytest.mark.real
 @pytest.mark.parametrize("framework", EVALUATES_FIRST)
 @pytest.mark.usefixtures("preloaded")

@@ -35,6 +35,7 @@ for stage in range(2):
 """
 
 
+@pytest.mark.long(unless=["model = optimizer = None; gc.collect()"])
 @pytest.mark.parametrize("prepare", ["pass", "model = optimizer = None; gc.collect()"])
 @pytest.mark.usefixtures("preloaded")
 def test_nested_preparations_after_a_training(project: Project, prepare: str) -> None:
@@ -44,6 +45,7 @@ def test_nested_preparations_after_a_training(project: Project, prepare: str) ->
     assert [both.together.noted("prepared", each) for each in (0, 1)] == [[0, 1]] * 2
 
 
+@pytest.mark.long
 def test_a_meeting_gives_up_a_peer_that_stalls_near_the_end_of_an_epoch(project: Project) -> None:
     stall = AT_BATCH.format(number=14, action="stall_until_logged(0, 'tested 0')")
     script = changed(PLAIN, "    model.eval()", "    model.eval(); print('tested', epoch)")
@@ -52,6 +54,7 @@ def test_a_meeting_gives_up_a_peer_that_stalls_near_the_end_of_an_epoch(project:
     assert STALLED.format(worker=1) in run.summary["notices"]
 
 
+@pytest.mark.long(unless=["14-the updates of worker 0 at step 15"])
 @pytest.mark.parametrize(
     ("number", "awaited"), [(14, "the updates of worker 0 at step 15"), (17, "worker 0 to reach")]
 )

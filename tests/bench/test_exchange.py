@@ -7,6 +7,7 @@ import pytest
 from decent.dev.bench.exchange import bench_exchange
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_each_kind_of_exchange_is_measured() -> None:
     figures = bench_exchange(20_000, rounds=2, in_codecs=("exact",))

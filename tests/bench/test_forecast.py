@@ -34,6 +34,7 @@ def models_sent(settings: list[str], link: Link, file: Path) -> tuple[float, flo
     return found["sent_bytes"] / found["parameters"] / 4, sent
 
 
+@pytest.mark.long(unless=["4.0-0.3"])
 @pytest.mark.parametrize(("mbps", "rate"), [(0.5, 0.3), (1.0, 1.0), (4.0, 0.3)])
 def test_the_estimated_traffic_is_that_of_the_run(tmp_path: Path, mbps: float, rate: float) -> None:
     """It differs by less than a fifth, even if links allow less than a third of the exchanges."""
@@ -42,6 +43,7 @@ def test_the_estimated_traffic_is_that_of_the_run(tmp_path: Path, mbps: float, r
     assert estimated == pytest.approx(sent, rel=0.2)
 
 
+@pytest.mark.long(unless=["2Mbit-0.3"])
 @pytest.mark.parametrize(("uplink", "rate"), [("2Mbit", 0.3), ("5Mbit", 1.0)])
 def test_the_edges_of_a_worker_share_its_uplink(tmp_path: Path, uplink: str, rate: float) -> None:
     settings = ["task.hidden=500", "topology.name=complete", f"topology.rate={rate}"]

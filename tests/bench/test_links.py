@@ -33,6 +33,7 @@ else:
 """
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_the_latency_and_bandwidth_of_a_link_are_measured(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

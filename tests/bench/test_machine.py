@@ -28,6 +28,7 @@ def check(*arguments: str) -> tuple[int, dict[str, dict[str, object]]]:
     return done.exit_code, {each["about"]: each for each in json.loads(done.stdout)}
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_a_small_run_passes() -> None:
     code, found = check("digits", "-n", "2")

@@ -6,7 +6,7 @@ import pytest
 
 from decent.dev.bench.memory import bench_memory
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.long]
 
 
 def test_the_processes_that_train_are_counted() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from decent.dev.bench.overhead import bench_overhead
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.long]
 
 
 def test_the_parts_add_up_to_the_whole_command() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from decent.dev.bench.relay import bench_relay
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.long]
 
 
 def test_all_ways_are_measured() -> None:

@@ -12,6 +12,7 @@ from decent.worker.costs import run_here
 VALUES = 1 << 20
 
 
+@pytest.mark.long
 def test_a_round_of_gossip_is_one_exchange_of_the_whole_model_in_one_bit() -> None:
     pair = TrialPair(VALUES, ONE_BIT, run_here, gossips=True)
     stats = pair.workers[0].context.stats

@@ -8,6 +8,7 @@ from decent.dev.bench.soak import bench_soak
 from decent.errors import ConfigError
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_a_soak_of_six_seconds() -> None:
     notes: list[str] = []

@@ -6,7 +6,7 @@ import pytest
 
 from decent.dev.bench.start import bench_start
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.long]
 
 
 def test_both_times_are_measured() -> None:

@@ -65,6 +65,7 @@ def faults_of(run: Path) -> list[dict[str, Any]]:
     return [each for each in lines(run / "faults.jsonl") if "missed" not in each]
 
 
+@pytest.mark.long(unless=["pairs"])
 @pytest.mark.real
 @pytest.mark.parametrize("averaging", ["all", "pairs"])
 def test_a_run_survives_faults_of_links_and_processes(
@@ -97,6 +98,7 @@ def test_a_run_survives_faults_of_links_and_processes(
             assert each["step"] == fault.step
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_means_survive_nan_and_huge_updates(tmp_path: Path, watcher: Watcher) -> None:
     """So short a run has a noisy loss. One huge update that counts multiplies it by thousands."""

@@ -26,6 +26,7 @@ def edit(worker: int, change: Any) -> None:
     file.write_text("".join(json.dumps(line) + "\n" for line in lines))
 
 
+@pytest.mark.long(unless=["gossip"])
 @pytest.mark.parametrize("dynamics", ["gossip", "a2cid2"])
 def test_a_run_that_balances_has_one_line(here: Path, dynamics: str) -> None:
     simulate("--set", f"dynamics={dynamics}", "--set", "simulation.loss=0.1")
@@ -91,6 +92,7 @@ def test_an_incomplete_ledger_is_reported(here: Path) -> None:
     assert "the ledger of worker 1 is incomplete" in text
 
 
+@pytest.mark.long(unless=["nothing"])
 @pytest.mark.parametrize("what", ["nothing", "none", "ideal"])
 def test_a_folder_without_a_ledger_exits_with_2(here: Path, what: str) -> None:
     if what == "none":

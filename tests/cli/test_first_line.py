@@ -67,6 +67,7 @@ def test_a_line_that_could_not_wait_is_corrected() -> None:
     assert log.getvalue() == f"json · {BY_DEFAULT}\njson · {CHOSEN}\n"
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_a_real_run_names_what_its_script_has_chosen(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)

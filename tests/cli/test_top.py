@@ -12,7 +12,7 @@ import pytest
 
 from cli.conftest import decent
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.long]
 
 
 def test_top_follows_a_run_of_another_process(tmp_path: Path) -> None:

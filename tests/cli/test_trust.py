@@ -186,6 +186,7 @@ def begun(folder: Path, *settings: str) -> Config:
     return config
 
 
+@pytest.mark.long(unless=["script1"])
 @pytest.mark.real
 @pytest.mark.parametrize("script", [[], ["script"]])
 def test_run_folders_run_no_untrusted_code(

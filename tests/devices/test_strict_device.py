@@ -97,6 +97,7 @@ save_file({name: each.cpu() for name, each in model.state_dict().items()}, f"{me
 """
 
 
+@pytest.mark.long
 @both_devices
 def test_a_script_with_batch_norm_and_the_check(python: Python, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
@@ -156,10 +157,12 @@ assert has_streams(torch.device("strict")) and not has_streams(torch.device("mps
 """
 
 
+@pytest.mark.long
 def test_a_device_without_streams_copies_many_parameters_at_once(python: Python) -> None:
     python(WITHOUT_STREAMS)
 
 
+@pytest.mark.long
 def test_identical_gradients_leave_the_rate_as_it_is(strict: Path, tmp_path: Path) -> None:
     """The model is so large that only a quarter is copied in each step."""
     for found in with_identical_gradients(strict, tmp_path, "strict", 500_000_000, 80, 0.1, 1024):
@@ -167,6 +170,7 @@ def test_identical_gradients_leave_the_rate_as_it_is(strict: Path, tmp_path: Pat
         assert found["interval"] < 20, "without copies, the factor would stay 1 anyway"
 
 
+@pytest.mark.long
 def test_an_unchanged_script_does_the_job_that_it_does_alone(
     strict: Path, project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -184,6 +188,7 @@ def test_an_unchanged_script_does_the_job_that_it_does_alone(
     print("losses alone and together:", both.alone.noted("loss"), both.together.noted("loss"))
 
 
+@pytest.mark.long
 def test_fine_tuning(python: Python, tmp_path: Path, base: Path) -> None:  # noqa: F811
     (tmp_path / "texts").mkdir()
     for number, text in enumerate(TEXTS * 6):
@@ -194,6 +199,7 @@ def test_fine_tuning(python: Python, tmp_path: Path, base: Path) -> None:  # noq
     assert json.loads((tmp_path / "run" / "summary.json").read_text())["merged_among"] == [0, 1]
 
 
+@pytest.mark.long
 def test_the_commands_of_experts(python: Python, tmp_path: Path) -> None:
     brief = " ".join(f"--set {each}.steps=10" for each in ("expert", "router"))
     sample = "experts sample ensemble -n 4 --steps 4 --device strict"
@@ -247,6 +253,7 @@ assert sum(losses[-5:]) < sum(losses[:5]) / 2
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("workers", [1, 2])
 def test_steps_read_nothing_from_the_device(python: Python, tmp_path: Path, workers: int) -> None:
     (tmp_path / "train.py").write_text(COUNTING_READS)

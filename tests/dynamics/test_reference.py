@@ -64,6 +64,7 @@ def advance(ref: SimpleNamespace, time: float, workers: list[int]) -> None:
         ref.clock[worker] = time
 
 
+@pytest.mark.long(unless=["star"])
 def test_dadao_replays_the_reference(replay: SimpleNamespace) -> None:
     assert_allclose(replay.ours, replay.error, rtol=1e-8)
     state = replay.state.copy()
@@ -112,6 +113,7 @@ def gradient(system: System, worker: int, curvature: float, centre: float) -> Ar
     return jump
 
 
+@pytest.mark.long(unless=["ring8"])
 @pytest.mark.parametrize(
     ("workers", "closed", "plain", "momentum"),
     [

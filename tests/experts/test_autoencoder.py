@@ -53,6 +53,7 @@ def divide(latent: str, out: str = "ensemble") -> Any:
     return decent("experts", "partition", *given.split())
 
 
+@pytest.mark.long(unless=["scales1-mean1-deviation1"])
 @pytest.mark.parametrize(
     ("scales", "mean", "deviation"),
     [
@@ -78,6 +79,7 @@ def test_latents_equal_those_of_the_autoencoder(
     torch.testing.assert_close(divided.latent.decode(latents), again)
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_all_commands_use_the_autoencoder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     autoencoder("vae")

@@ -14,6 +14,7 @@ from decent.experts.model import networks
 ARGUMENTS = ["experts", "partition", "digits", "--set", "data.latent=pca:6"]
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_an_ensemble_is_partitioned_shown_and_trained(tmp_path: Path) -> None:
     out = tmp_path / "ensemble"

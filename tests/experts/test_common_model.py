@@ -99,6 +99,7 @@ def test_a_common_model_that_no_expert_would_use_is_refused(tmp_path: Path) -> N
     assert "[common]" in done.stderr
 
 
+@pytest.mark.long(unless=["common.steps=0"])
 @pytest.mark.parametrize(
     "overrides",
     [
@@ -128,6 +129,7 @@ def test_baselines_have_the_flops_that_torch_counts(tmp_path: Path, overrides: l
     assert [row["title"] for row in rows[1:]] == ["one model, same FLOPs", "one model, same time"]
 
 
+@pytest.mark.long(unless=["1-better"])
 @pytest.mark.parametrize(("steps", "word"), [(1, "better"), (400, "worse")])
 def test_evaluate_says_who_wins_and_names_an_unequal_budget(
     tmp_path: Path, steps: int, word: str
@@ -162,6 +164,7 @@ def test_any_name_and_image_can_be_drawn(name: str, shape: tuple[int, ...]) -> N
     assert side_by_side.panels_as_png([name], {"one": images}).startswith(b"\x89PNG")
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_two_commands_in_one_folder_share_the_common_model(tmp_path: Path) -> None:
     folder = partitioned(tmp_path)
@@ -177,6 +180,7 @@ def test_two_commands_in_one_folder_share_the_common_model(tmp_path: Path) -> No
     assert not store.is_trained(folder, "common")
 
 
+@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.parametrize("averaging", ["all", "gossip"])
 def test_workers_train_the_common_model_together(tmp_path: Path, averaging: str) -> None:

@@ -72,6 +72,7 @@ def test_an_euler_step_is_a_step_of_ddim(schedule: dict[str, Any]) -> None:
         x = expected
 
 
+@pytest.mark.long(unless=["schedule5"])
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_samples_from_the_same_noise_are_those_of_diffusers(schedule: dict[str, Any]) -> None:
     """Up to the solver's error, which falls with the number of steps."""

@@ -100,6 +100,7 @@ def expected(home: Path, noise: torch.Tensor, call: dict[str, Any]) -> torch.Ten
     return (pipeline.latent.decode(drawn.x) / 2 + 0.5).clamp(0, 1)
 
 
+@pytest.mark.long
 def test_exported_ensembles_give_the_same_samples_without_decent(
     homes: dict[str, Path], tmp_path: Path
 ) -> None:

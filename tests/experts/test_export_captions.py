@@ -114,6 +114,7 @@ def expected(home: Path, name: str, noise: torch.Tensor, call: dict[str, Any]) -
     return (pipeline.latent.decode(drawn.x) / 2 + 0.5).clamp(0, 1)
 
 
+@pytest.mark.long
 def test_exported_ensembles_draw_the_same_for_a_text(
     homes: dict[str, Path], tmp_path: Path
 ) -> None:

@@ -291,6 +291,7 @@ def test_invalid_folders_exit_with_2(
     assert sorted(here.rglob("*")) == before
 
 
+@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.timeout(300)  # a process for each network, on whatever the machine has left
 def test_the_commands_of_the_documentation_work(here: Path) -> None:

@@ -90,6 +90,7 @@ def test_an_expert_does_not_depend_on_others_in_training(
     assert not any((folder / "training").iterdir())
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_a_killed_training_resumes_and_does_not_affect_others(
     folder: Path, monkeypatch: pytest.MonkeyPatch
@@ -117,6 +118,7 @@ def test_a_killed_training_resumes_and_does_not_affect_others(
     assert digests(folder) == resumed
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_experts_trained_by_launch_are_the_same(folder: Path, tmp_path: Path) -> None:
     """As many as experts; one that is killed goes on by itself, and nobody else notices."""
@@ -160,6 +162,7 @@ def test_invalid_input_is_reported(folder: Path) -> None:
         alone(folder, "expert_3")
 
 
+@pytest.mark.long(unless=["True"])
 @pytest.mark.parametrize("balanced", [False, True])
 def test_router_and_student_are_trained_and_evaluated(folder: Path, balanced: bool) -> None:
     path = folder / settings.FILE

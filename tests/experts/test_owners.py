@@ -91,6 +91,7 @@ def assert_alike(one: torch.Tensor, other: torch.Tensor) -> None:
     torch.testing.assert_close(one, other, atol=2e-3, rtol=0)
 
 
+@pytest.mark.long(unless=["sd3"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_before_any_training_experts_draw_what_the_pipeline_draws(saved: Saved, kind: str) -> None:
     for name in ("anna", "ben"):
@@ -131,6 +132,7 @@ def test_a_denoiser_that_meets_the_targets_of_training_draws_the_picture(
     torch.testing.assert_close(noises[0], noises[-1], atol=0.01, rtol=0)
 
 
+@pytest.mark.long(unless=["ddpm"])
 @pytest.mark.parametrize("kind", ["ddpm", "ddim", "stable_diffusion", "xl", "sd3_with_t5", "flux"])
 def test_the_lines_of_the_page_load_an_expert_that_draws_the_same(saved: Saved, kind: str) -> None:
     source = photos("photos", "red", ((20, 20), (40, 20), (41, 20), (20, 33)))
@@ -163,6 +165,7 @@ def assert_comfyui_has_the_same_adapter(kind: str, drawn: torch.Tensor) -> None:
     assert_alike(by_diffusers(pipeline), drawn)
 
 
+@pytest.mark.long(unless=["kohya"])
 @pytest.mark.parametrize("form", ["diffusers", "with settings", "DoRA", "kohya"])
 def test_an_adapter_of_other_scripts_is_an_expert(saved: Saved, form: str) -> None:
     from diffusers import utils
@@ -196,6 +199,7 @@ def test_an_adapter_of_other_scripts_is_an_expert(saved: Saved, form: str) -> No
         by_decent("theirs", saved("stable_diffusion"))
 
 
+@pytest.mark.long(unless=["stable_diffusion-layers0-outputs", "stable_diffusion-layers0-inputs"])
 @pytest.mark.filterwarnings("ignore:.*does not name its base")
 @pytest.mark.parametrize("axis", [0, 1], ids=["outputs", "inputs"])
 @pytest.mark.parametrize(
@@ -230,6 +234,7 @@ def test_a_dora_of_kohya_draws_what_its_merged_weights_draw(
     assert_alike(by_decent("theirs", saved(kind)), by_diffusers(pipeline))
 
 
+@pytest.mark.long(unless=["sd3"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_an_expert_of_a_base_in_4_bits_fits_the_whole_base(saved: Saved, kind: str) -> None:
     base = BasePipeline(saved(kind), precision="4bit")
@@ -280,6 +285,7 @@ def test_the_base_may_be_one_file(saved: Saved) -> None:
             BasePipeline(name)
 
 
+@pytest.mark.long(unless=["L-1"])
 @pytest.mark.parametrize("channels", [1, 3])
 @pytest.mark.parametrize("mode", ["L", "RGB"])
 def test_pictures_and_models_may_be_grey(channels: int, mode: str) -> None:
@@ -299,6 +305,7 @@ def test_pictures_and_models_may_be_grey(channels: int, mode: str) -> None:
     assert Image.open(next(Path("drawn").glob("*.png"))).size == (16, 16)
 
 
+@pytest.mark.long
 def test_an_interrupted_combine_leaves_the_old_ensemble_or_the_new_one(saved: Saved) -> None:
     def write_expert(name: str, pictures: int) -> Path:
         base = BasePipeline(saved("ddpm"))
@@ -336,6 +343,7 @@ def test_an_interrupted_combine_leaves_the_old_ensemble_or_the_new_one(saved: Sa
     assert found == sorted(found)
 
 
+@pytest.mark.long(unless=["ddpm", "sd3", "flux"])
 @pytest.mark.filterwarnings("ignore:Already found")
 @pytest.mark.parametrize("kind", KINDS)
 def test_in_one_batch_each_row_gets_what_peft_computes_for_its_adapter(
@@ -407,6 +415,7 @@ def test_an_interrupted_training_resumes_to_the_same_expert(
     assert "not empty" in decent(*command, "--steps", "6", code=2)
 
 
+@pytest.mark.long(unless=["sd3"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_previews_show_the_kept_experts_and_do_not_change_the_training(
     saved: Saved, kind: str, monkeypatch: pytest.MonkeyPatch
@@ -429,6 +438,9 @@ def test_previews_show_the_kept_experts_and_do_not_change_the_training(
         assert abs(preview - np.array(Image.open(BytesIO(grid_as_png(drawn))))).max() <= 1
 
 
+@pytest.mark.long(
+    unless=["stable_diffusion-None-", "xl-None-", "sd3-1.0-needs a --guidance above 1"]
+)
 @pytest.mark.parametrize(
     ("kind", "guidance", "ignored"),
     [
@@ -515,6 +527,7 @@ def pretrain_on_colours(folder: str) -> None:
     pipeline.save_pretrained(folder)
 
 
+@pytest.mark.long
 def test_owners_come_and_go_and_pictures_are_like_those_of_their_expert(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -75,6 +75,7 @@ def random_ensemble(kind: str, names: tuple[str, ...] = ("anna", "ben")) -> Path
     return home / "all"
 
 
+@pytest.mark.long
 def test_an_export_draws_the_same_without_decent_and_without_its_sources() -> None:
     seed = int(torch.randint(2**31, (), generator=torch.Generator().manual_seed(5)))
     expected = {}
@@ -117,6 +118,7 @@ def losses(*words: str) -> dict[str, float]:
     return {row["name"]: row["mean"] for row in json.loads(said[said.index("{") :])["rows"]}
 
 
+@pytest.mark.long
 def test_each_expert_is_best_on_its_own_pictures_and_the_ensemble_on_all() -> None:
     pretrain_on_colours("base")
     Path("both").mkdir()
@@ -150,6 +152,7 @@ def test_each_expert_is_best_on_its_own_pictures_and_the_ensemble_on_all() -> No
     assert not Path("out").exists()
 
 
+@pytest.mark.long(unless=["sd3"])
 @pytest.mark.parametrize("kind", ["stable_diffusion", "sd3"])
 def test_held_out_pictures_may_have_captions_and_any_size(kind: str) -> None:
     folder = str(random_ensemble(kind))

@@ -87,6 +87,7 @@ def train(home: Path, name: str | int) -> None:
     trainer.keep()
 
 
+@pytest.mark.long
 def test_a_pipeline_says_everything_about_the_network(models: Path, tmp_path: Path) -> None:
     """Without training, an expert draws what the pipeline draws from the same noise."""
     assert divide(tmp_path, f"expert.start=diffusers:{models / 'pipeline'}") == []
@@ -180,6 +181,7 @@ def test_adapters_are_stored_without_the_model_below(models: Path, tmp_path: Pat
         torch.testing.assert_close(store.load(copied / "expert_0")[0](x, t), answers[1])
 
 
+@pytest.mark.long(unless=["0"])
 @pytest.mark.parametrize("rank", [0, 2])
 def test_a_common_model_may_follow_a_pretrained_one(
     models: Path, tmp_path: Path, rank: int
@@ -307,6 +309,7 @@ def test_models_with_other_conventions_are_refused(tmp_path: Path, kind: str) ->
         find_model(f"diffusers:{tmp_path}")
 
 
+@pytest.mark.long(unless=["sd3"])
 @pytest.mark.parametrize("kind", ["stable_diffusion", "sd3"])
 def test_an_expert_has_the_shift_and_the_empty_caption_of_its_pipeline(
     tmp_path: Path, kind: str

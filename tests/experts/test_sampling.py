@@ -36,6 +36,7 @@ def error(method: str, steps: int, path: Path = LINEAR) -> float:
     return (x - (MEAN + DEVIATION * noise())).abs().max().item()
 
 
+@pytest.mark.long(unless=["euler-1-linear"])
 @pytest.mark.parametrize("path", [LINEAR, COSINE], ids=lambda path: path.name)
 @pytest.mark.parametrize(("method", "order"), [("euler", 1), ("heun", 2)])
 def test_order_of_convergence(method: str, order: int, path: Path) -> None:
@@ -44,6 +45,7 @@ def test_order_of_convergence(method: str, order: int, path: Path) -> None:
         assert math.log2(coarse / fine) == pytest.approx(order, abs=0.15)
 
 
+@pytest.mark.long(unless=["euler-1"])
 @pytest.mark.parametrize("shift", [0.3, 1, 3])
 @pytest.mark.parametrize("method", ["euler", "heun"])
 def test_a_shift_moves_the_steps_but_not_the_result(method: str, shift: float) -> None:
@@ -72,6 +74,7 @@ def test_the_adaptive_solver_needs_few_steps_for_straight_lines() -> None:
     assert calls("adaptive", lambda x, t, c: torch.ones_like(x)) < 20
 
 
+@pytest.mark.long(unless=["euler-nucleus:0.9", "heun-sample:1"])
 @pytest.mark.parametrize(
     ("method", "strategy"),
     [("euler", "nucleus:0.9"), ("heun", "sample:1"), ("adaptive", "nucleus:0.9"),

@@ -113,6 +113,7 @@ def draw_alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Draw]:
         yield draw
 
 
+@pytest.mark.long(unless=["--dense-diffusers-options1"])
 @pytest.mark.parametrize(
     ("option", "network", "options"),
     [
@@ -143,6 +144,7 @@ def test_an_exported_model_gives_the_same_samples(
     assert re.search(r"0 to 9", (tmp_path / "out" / "README.md").read_text())
 
 
+@pytest.mark.long
 def test_a_model_with_a_noise_schedule_is_exported_with_it(
     home: Path, tmp_path: Path, draw_alone: Draw
 ) -> None:

@@ -152,6 +152,7 @@ def test_another_encoding_is_noticed_late_in_a_file(tmp_path: Path) -> None:
         assert "Grüße" in {sample.text for sample in read_samples(tmp_path, 1.0)}
 
 
+@pytest.mark.long(unless=["txt"])
 @pytest.mark.parametrize("suffix", ["jsonl", "json", "csv", "txt"])
 def test_data_are_not_held_in_memory(tmp_path: Path, suffix: str) -> None:
     texts = [str(number) + " word" * 2000 for number in range(3000)]

@@ -80,6 +80,7 @@ def test_workers_train_one_adapter_on_texts_of_their_own(
         assert own["held_out"] == held_out
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_by_default_all_workers_average_their_adapters(
     settings: dict[str, Any], tmp_path: Path
@@ -94,6 +95,7 @@ def test_by_default_all_workers_average_their_adapters(
     assert all((merged[me] or 9) < (initial[me] or 0) for me in "01")
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_a_complete_model_is_trained_for_epochs_and_opens_with_its_tokenizer(
     settings: dict[str, Any], tmp_path: Path

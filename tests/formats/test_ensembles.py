@@ -61,6 +61,7 @@ def test_samples_are_those_that_the_release_drew(
     np.testing.assert_allclose(found["x"], expected["x"], atol=1e-5)
 
 
+@pytest.mark.long(unless=["2bbe3a4-ensemble"])
 @pytest.mark.parametrize(("release", "name"), ENSEMBLES)
 def test_it_is_shown_and_evaluated(stored: Stored, release: str, name: str) -> None:
     folder = stored(release, name)
@@ -78,6 +79,7 @@ def test_it_is_shown_and_evaluated(stored: Stored, release: str, name: str) -> N
         assert (dense["flops"], dense["title"]) == (None, "one model, unknown budget")
 
 
+@pytest.mark.long(unless=["b8c14e86-ensemble"])
 @pytest.mark.real
 @pytest.mark.parametrize(("release", "name"), ENSEMBLES)
 def test_training_goes_on_where_it_was_left(release: str, name: str, stored: Stored) -> None:

@@ -28,6 +28,7 @@ def lines(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
+@pytest.mark.long(unless=["3ad193f"])
 @pytest.mark.parametrize("release", ["4103461", "3ad193f"])
 def test_an_interrupted_run_resumes(release: str, stored: Stored) -> None:
     """From the step of its checkpoint, to one merged model and an audit in order."""
@@ -84,6 +85,9 @@ def test_an_interrupted_script_resumes(stored: Stored) -> None:
     assert decent("report", "--audit", run).exit_code == 0
 
 
+@pytest.mark.long(
+    unless=["2bbe3a4-broken-means-everyone-diloco", "04b5e068-broken-continuous-continuous-gossip"]
+)
 @pytest.mark.parametrize(
     ("release", "name", "schedule", "dynamics"),
     [
@@ -117,6 +121,7 @@ def test_a_killed_script_resumes_with_its_method(
     assert json.loads(audited.stdout)["unchecked"] == []
 
 
+@pytest.mark.long(unless=["b8c14e86"])
 @pytest.mark.parametrize("release", ["04b5e068", "efc0e2ed", "b8c14e86"])
 @pytest.mark.usefixtures("preloaded")
 def test_an_interrupted_trainer_resumes(release: str, stored: Stored) -> None:
@@ -124,6 +129,14 @@ def test_an_interrupted_trainer_resumes(release: str, stored: Stored) -> None:
     check_resumes(stored(release, "broken-trainer"), stored(release, "trainer.py"), 320)
 
 
+@pytest.mark.long(
+    unless=[
+        "efc0e2ed-broken-continuous-train.py-192",
+        "b8c14e86-broken-topk-train.py-192",
+        "6cb29501-broken-loop-plain.py-320",
+        "6cb29501-broken-one-bit-train.py-132",
+    ]
+)
 @pytest.mark.parametrize(
     ("release", "name", "script", "steps"),
     [

@@ -33,6 +33,7 @@ from formats import RELEASES
 from formats.conftest import Stored
 
 
+@pytest.mark.long(unless=["4103461"])
 @pytest.mark.parametrize("release", RELEASES)
 def test_an_interrupted_simulation_resumes(release: str, stored: Stored, tmp_path: Path) -> None:
     """And ends where an uninterrupted one does, to rounding."""
@@ -60,6 +61,7 @@ def test_checkpoints_on_another_machine_count_if_it_has_listed_them(stored: Stor
     assert [*prepare_resume(run, restarts=1).spans] == [0]
 
 
+@pytest.mark.long(unless=["topk"])
 @pytest.mark.parametrize("codec", ["exact", "topk"])
 def test_open_exchanges_are_completed(unpacked: Path, codec: str) -> None:
     """Chunks were mixed at one end alone when the first release stored these four workers: the sum

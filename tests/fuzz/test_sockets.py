@@ -106,6 +106,7 @@ def balanced(nodes: list[Node], folder: Path) -> list[dict[str, Any]]:
     return stats
 
 
+@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.timeout(0)
 def test_strangers_do_not_disturb_two_workers(start: Start, attack: Any, tmp_path: Path) -> None:
@@ -141,6 +142,7 @@ def test_strangers_do_not_disturb_two_workers(start: Start, attack: Any, tmp_pat
     assert all(len(node.events("refused")) <= MAX_TRACED_REFUSALS for node in nodes)
 
 
+@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.timeout(0)
 def test_wrong_keys_at_full_rate_do_not_disturb_two_workers(
@@ -169,6 +171,7 @@ def test_wrong_keys_at_full_rate_do_not_disturb_two_workers(
     assert len(nodes[0].events("refused key")) <= MAX_TRACED_REFUSALS
 
 
+@pytest.mark.long(unless=['{"address": "tcp://nonsense", "arena": {"pid": "x"}, "key": 7}'])
 @pytest.mark.parametrize(
     "nonsense", [b"{", b'{"address": "tcp://nonsense", "arena": {"pid": "x"}, "key": 7}']
 )

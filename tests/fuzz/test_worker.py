@@ -163,6 +163,7 @@ def lies(c: Cluster, count: int, until_s: float, tally: Tally, tame: bool, kinds
         c.at(1 + (until_s - 1) * number / count, lambda me=me: come(me))  # type: ignore[misc]
 
 
+@pytest.mark.long(unless=["codec0-dynamics0"])
 @pytest.mark.parametrize(
     ("codec", "dynamics"), list(zip(CODECS, cycle([Gossip(), Acid()]), strict=False))
 )
@@ -224,6 +225,7 @@ def test_a_liar_causes_no_error_in_continuous_means(dense_from: int) -> None:
     tally.show()
 
 
+@pytest.mark.long(unless=["sparse"])
 @pytest.mark.parametrize("dense_from", [0, VALUES + 1], ids=["dense", "sparse"])
 def test_a_liar_causes_no_error_in_gossip(dense_from: int) -> None:
     """It can spoil its neighbours' models, and then they stop as if they had diverged."""
@@ -261,6 +263,7 @@ def test_a_damaged_chunk_of_a_gossip_merge_is_never_accepted() -> None:
         assert values is None or np.array_equal(values, rounded.values)
 
 
+@pytest.mark.long(unless=["met-pairs"])
 @pytest.mark.parametrize("schedule", [Poisson(), Continuous()], ids=["pairs", "continuous"])
 @pytest.mark.parametrize("stage", ["not met", "met", "merging"])
 def test_memory_does_not_grow(stage: str, schedule: Any) -> None:

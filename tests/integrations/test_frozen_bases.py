@@ -39,6 +39,7 @@ unet.save_lora_adapter("own")
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_unnamed", [False, True])
 def test_the_run_folder_has_only_the_adapter_of_diffusers(
     project: Project, monkeypatch: pytest.MonkeyPatch, is_unnamed: bool
@@ -85,6 +86,7 @@ for x in torch.utils.data.DataLoader(torch.randn(640, 512), 64):
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first", [0, 1])
 def test_each_worker_may_store_the_base_in_its_own_way(project: Project, first: int) -> None:
     ways = ["float32", "4 bits", "offloaded", "bfloat16"]

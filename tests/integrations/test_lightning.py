@@ -69,6 +69,7 @@ print("merged", found["size"])
 """
 
 
+@pytest.mark.long
 def test_a_second_fit_continues_and_its_validations_are_in_the_summary(job: Job) -> None:
     fit = "trainer.fit(module, decent.shard(loader), loader)\n"
     script = VALIDATES.replace(fit, f"{fit}trainer.fit_loop.epoch_loop.max_steps = 25\n{fit}")
@@ -122,6 +123,7 @@ trainer.fit(Model(), decent.shard(DataLoader(data, batch_size=4, shuffle=True)))
 """
 
 
+@pytest.mark.long(unless=["automatic-11"])
 @pytest.mark.parametrize(("optimization", "dies_at"), [("automatic", 11), ("manual", 8)])
 def test_a_killed_trainer_continues_in_its_epoch(job: Job, optimization: str, dies_at: int) -> None:
     given = {"runtime__checkpoint_every": 1, "runtime__restarts": 1}

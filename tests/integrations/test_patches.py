@@ -225,6 +225,7 @@ HIDDEN_UNTIL_TRAINING = """class Own(Trainer):
 """
 
 
+@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.parametrize("name", ["get_batch_samples", "training_step"])
 def test_a_trainer_without_a_method_trains_on_all_batches(project: Project, name: str) -> None:

@@ -66,6 +66,7 @@ def train(folder: Path, base: Path, loaded: bool = True) -> decent.Result:
     return decent.run(script, folder / "run", workers=2, settings=settings)
 
 
+@pytest.mark.long
 def test_the_adapter_is_the_mean_of_what_the_workers_have_learnt(
     tmp_path: Path, base: Path
 ) -> None:

@@ -67,6 +67,7 @@ def pretrained(monkeypatch: pytest.MonkeyPatch) -> str:
     return folder.strip()
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_workers_learn_each_others_text(job: Job, pretrained: str) -> None:
     """All parameters are trained. The two embeddings are nine tenths of them.

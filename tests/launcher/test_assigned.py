@@ -115,6 +115,7 @@ def test_all_machines_begin_and_end_with_the_same_model(
         assert weights[0] == pytest.approx(json.loads(began[0])[0], abs=2**-28)
 
 
+@pytest.mark.long(unless=["pairs"])
 @pytest.mark.real
 @both_ways
 def test_another_machine_replaces_one_that_has_died(
@@ -210,6 +211,7 @@ def test_a_machine_that_stopped_early_does_not_set_the_run_back(
     assert [*tmp_path.glob("b/earlier/step-*/workers/1/checkpoints/*.npz")]
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_all_machines_resume_after_all_were_killed(
     tmp_path: Path, place: RendezvousAddress

@@ -35,6 +35,7 @@ gossip.merge()
 """
 
 
+@pytest.mark.long(unless=["merging"])
 @pytest.mark.parametrize("state", ["training", "merging"])
 def test_survivors_balance(job: Job, state: str) -> None:
     """Worker 1 is killed. If that is in the merge, it waits there for the others."""

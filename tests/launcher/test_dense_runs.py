@@ -10,7 +10,7 @@ from decent.model.model_file import load_state
 from decent.observe.summary import summarise
 from launcher.jobs import Job, config
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.long]
 SCRIPT = """
 import os, pathlib, signal, time, torch, decent
 me = decent.world().me

@@ -95,6 +95,7 @@ def test_the_summary_names_the_differences(job: Job) -> None:
     assert sum("lr is 0.02 there, and 0.01 at worker 0" in each for each in warnings) == 1
 
 
+@pytest.mark.long(unless=["trace"])
 @pytest.mark.real
 @pytest.mark.parametrize("how", ["script", "trace"])
 def test_a_torchscript_model_is_merged(job: Job, how: str) -> None:

@@ -15,6 +15,7 @@ import decent
 SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "train.py"
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_the_plain_loop(tmp_path: Path) -> None:
     result = decent.run(str(SCRIPT), workers=2, out=tmp_path / "run")
@@ -23,6 +24,7 @@ def test_the_plain_loop(tmp_path: Path) -> None:
     assert result.summary["data_seen"] == 1
 
 
+@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.parametrize(("steps", "code", "rows"), [("6", 0, 2), ("0", 1, 0)])
 def test_the_demo_prints_its_results_or_the_error(steps: str, code: int, rows: int) -> None:
@@ -33,6 +35,7 @@ def test_the_demo_prints_its_results_or_the_error(steps: str, code: int, rows: i
     assert ("num_samples" in done.stderr) == bool(code)
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_the_demo_gives_no_ratio_on_busy_cores() -> None:
     on_one_core = ["taskset", "-c", str(min(os.sched_getaffinity(0))), sys.executable]

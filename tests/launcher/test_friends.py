@@ -24,7 +24,7 @@ from launcher.averaging import until
 from launcher.homes import Homes, router_address
 from launcher.people import Person
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.long]
 ROOT = Path(__file__).resolve().parents[2]
 LINE = r"decent join (\w{20,})\s"
 SCRIPT = """

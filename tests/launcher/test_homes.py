@@ -23,7 +23,7 @@ from launcher.averaging import (
 from launcher.homes import PUBLIC, Homes, router_address
 from launcher.jobs import PATIENCE_S
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.long]
 DECENT = [sys.executable, "-m", "decent"]
 ENVIRONMENT = {"DECENT_TOKEN": "for these tests", "OMP_NUM_THREADS": "1"}
 PORT = 29400

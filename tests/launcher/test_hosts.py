@@ -97,6 +97,7 @@ def test_greetings_of_login_shells_are_not_in_the_output(
     assert sorted(messages) == ["a:0 │ Welcome, {}", "b:1 │ Welcome, {}"]
 
 
+@pytest.mark.long(unless=["all"])
 @pytest.mark.real
 @pytest.mark.parametrize("averaging", ["all", "gossip"])
 def test_one_command_for_all_hosts(launch: Start, tmp_path: Path, averaging: str) -> None:
@@ -114,6 +115,7 @@ def test_one_command_for_all_hosts(launch: Start, tmp_path: Path, averaging: str
     check_one_model(averaging, tmp_path.glob("here/runs/[!.]*/"), 3)
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_a_round_based_method_of_the_user_on_two_hosts(
     launch: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -129,6 +131,7 @@ def test_a_round_based_method_of_the_user_on_two_hosts(
         check_as_simulated(tmp_path / "here" / folder, "digits", settings, tolerance=1e-4)
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_the_run_continues_without_the_process_that_started_it(
     launch: Start, tmp_path: Path

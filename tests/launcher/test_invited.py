@@ -172,6 +172,7 @@ def run(tmp_path: Path, place: RendezvousAddress) -> Iterator[Run]:
             machine.future.exception(PATIENCE_S)
 
 
+@pytest.mark.long
 def test_the_newest_model_counts_whoever_returns_first(run: Run) -> None:
     """The machine that invited stops early and returns first. A newcomer joins it, at the place
     that has never been used, before the newest model is back. tests/real has this with means."""
@@ -227,6 +228,7 @@ def test_a_state_that_cannot_be_stored_does_not_end_the_training(run: Run) -> No
     assert a.log.count("no checkpoints are taken") == 1
 
 
+@pytest.mark.long
 def test_places_are_limited_and_a_machine_can_be_removed(run: Run) -> None:
     """Two that join at the same time get different places. The removed one cannot return."""
     a = run.start("a")
@@ -261,6 +263,7 @@ def test_a_removed_machine_that_stays_is_ignored(run: Run, monkeypatch: pytest.M
     assert "b (worker 1) was removed from the run" in a.outcome["notices"][0]
 
 
+@pytest.mark.long
 def test_the_others_learn_why_a_machine_has_gone(run: Run) -> None:
     a, b, c = run.start("a", wait_for=2), run.start("b"), run.start("c")
     for each in (b, c):

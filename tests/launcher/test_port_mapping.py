@@ -75,6 +75,7 @@ class Served:
         assert self.process.returncode == 0
 
 
+@pytest.mark.long(unless=["NAT-PMP"])
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_a_port_is_open_while_it_is_needed(three: Homes, tmp_path: Path, protocol: str) -> None:
     """It comes back after the router has restarted, and goes by itself if its owner is killed."""
@@ -118,6 +119,7 @@ def test_no_port_is_asked_for_if_the_friend_is_nearby(
     assert ("Your router forwards" in log.read_text()) != friend_is_nearby
 
 
+@pytest.mark.long(unless=["silent-neither UPnP nor NAT-PMP", "hidden-behind another"])
 @pytest.mark.parametrize(
     ("router", "why"),
     [

@@ -83,6 +83,7 @@ print(*model.weight[0].bfloat16().tolist())
 """
 
 
+@pytest.mark.long(unless=["dtypes1"])
 @pytest.mark.parametrize("dtypes", [["bfloat16", "float32"], ["float32", "bfloat16"]])
 def test_learnable_parameters_in_two_precisions_end_equal(job: Job, dtypes: list[str]) -> None:
     outcome = job.run(config(2), ADAPTER, dtypes)

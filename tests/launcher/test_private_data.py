@@ -43,6 +43,7 @@ open(f"weight-{me}.txt", "w").write(str(model.weight.item()))
 """
 
 
+@pytest.mark.long
 def test_each_site_compares_with_training_alone_and_keeps_its_files(
     project: Project, place: RendezvousAddress
 ) -> None:
@@ -112,6 +113,7 @@ def outputs_of_two_sites(
     return [each.output for each in commands]
 
 
+@pytest.mark.long
 def test_sites_with_other_classes_learn_all(project: Project, place: RendezvousAddress) -> None:
     data = "own = x[me::2], labels[me::2]"
     outputs = outputs_of_two_sites(project, place, data, "--set", "schedule.correct_drift=true")
@@ -123,6 +125,7 @@ def test_sites_with_other_classes_learn_all(project: Project, place: RendezvousA
         assert "harms" not in output
 
 
+@pytest.mark.long
 def test_a_site_with_wrong_labels_is_named(project: Project, place: RendezvousAddress) -> None:
     data = "own = x, labels[torch.randperm(1200)] if me else labels"
     for output in outputs_of_two_sites(project, place, data):
@@ -145,6 +148,7 @@ trainer.save_metrics("eval", trainer.evaluate())
 """
 
 
+@pytest.mark.long
 def test_an_unchanged_trainer_is_compared(project: Project) -> None:
     project.write(TRAINER)
     project.check_exit(project.start("launch", "-n", "2", "--compare", "-o", "run", "train.py"), 0)
@@ -178,6 +182,7 @@ class Point:
 OF_TASK = "-n", "2", "--compare", "--set", "task=train.py:Point", "--set", "steps=10"
 
 
+@pytest.mark.long
 def test_a_task_is_compared_on_one_machine(project: Project) -> None:
     project.write(TASK)
     command = project.start("launch", *OF_TASK)
@@ -185,6 +190,7 @@ def test_a_task_is_compared_on_one_machine(project: Project) -> None:
     assert f"worker 1 loss 3.000 {3 * 0.9**10:.3f}" in command.output
 
 
+@pytest.mark.long
 def test_a_task_is_compared_on_each_machine(project: Project, place: RendezvousAddress) -> None:
     project.write(TASK)
     options = *OF_TASK, "--rendezvous", f"{place.host}:{place.port}"

@@ -46,6 +46,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.long(unless=["fork-2"])
 @pytest.mark.real
 @pytest.mark.parametrize(("method", "times"), [("spawn", 1), ("fork", 2)])
 def test_a_child_process_trains_in_the_place_of_the_worker(
@@ -88,6 +89,7 @@ def install_tool(folder: Path, line: str) -> Path:
     return site
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_a_command_runs_the_script_that_it_starts_in_the_worker(tmp_path: Path) -> None:
     site = install_tool(tmp_path, PYTHON)
@@ -99,6 +101,7 @@ def test_a_command_runs_the_script_that_it_starts_in_the_worker(tmp_path: Path) 
     assert "trained now" in (tmp_path / "run/workers/1/log.txt").read_text()
 
 
+@pytest.mark.long(unless=["torchrun"])
 @pytest.mark.real
 @pytest.mark.parametrize("launcher", LAUNCHERS)
 def test_a_command_may_start_a_launcher(

@@ -18,7 +18,7 @@ from launcher.averaging import check_one_model, options_for, until
 from launcher.jobs import PATIENCE_S
 from launcher.test_project import write
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.long]
 
 NET = """
 import torch

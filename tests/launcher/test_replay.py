@@ -196,6 +196,7 @@ def rounds_otherwise(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Trainer, "step", stepped)
 
 
+@pytest.mark.long
 def test_other_rounding_is_a_difference_only_on_the_same_processor(
     recorded: Path, elsewhere: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -216,6 +217,7 @@ def test_other_rounding_is_a_difference_only_on_the_same_processor(
     assert same(decent("dev", "replay", elsewhere)).startswith("the same messages: ")
 
 
+@pytest.mark.long
 def test_a_long_run_is_measured_by_what_rounding_makes_of_it(
     elsewhere: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -254,6 +256,7 @@ def change_config(*overrides: str) -> Callable[[Path], None]:
     return lambda run: configs.write_config(configs.load(RunFolder(run).config, overrides), run)
 
 
+@pytest.mark.long(unless=["one step later", "a packet less", "seed", "dynamics"])
 @pytest.mark.parametrize(
     "change",
     [
@@ -273,6 +276,7 @@ def test_a_fault_is_found_on_another_processor_too(
     assert "the first difference is at worker " in different(decent("dev", "replay", elsewhere))
 
 
+@pytest.mark.long(unless=["scaffnew"])
 @pytest.mark.parametrize("dynamics", ["scaffnew", "noloco"])
 def test_a_death_is_repeated_too(job: Job, dynamics: str) -> None:
     folder = run(job, KillAt(1, "training", 60), steps=250, dynamics=dynamics, task__name=SLOW)
@@ -304,6 +308,7 @@ def test_settings_that_cannot_be_recorded(tmp_path: Path, odd: str) -> None:
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.long
 def test_dense_updates_replay_with_the_costs_that_were_measured(tmp_path: Path) -> None:
     """Without pauses, training could end before its first dense round."""
     slow = tmp_path / "slow"

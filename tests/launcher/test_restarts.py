@@ -30,6 +30,7 @@ def stepped(job: Job, worker: int) -> list[int]:
     return [int(words[1]) for words in lines if words[0] == "step"]
 
 
+@pytest.mark.long(unless=["pairs-0"])
 @pytest.mark.parametrize(("averaging", "every"), [("all", 10), ("pairs", 10), ("pairs", 0)])
 def test_restarted_workers_learn_from_each_other_again(
     job: Job, every: int, averaging: str

@@ -85,6 +85,7 @@ def cut(folder: Path, workers: int) -> int:
     return min((span.cut for span in found.values()), default=0) if len(found) == workers else 0
 
 
+@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.parametrize(("averaging", "times"), [("all", 2), ("pairs", 1)])
 def test_a_run_whose_processes_were_all_killed_resumes(
@@ -181,6 +182,7 @@ def test_workers_trained_apart_resume_independently(job: Job) -> None:
     assert said == ["merged [0] True", "merged [1] True", "merged [2] False"]
 
 
+@pytest.mark.long(unless=["pairs"])
 @pytest.mark.real
 @both_ways
 def test_a_worker_that_has_finished_takes_checkpoints_for_the_others(
@@ -273,6 +275,7 @@ def test_the_newest_consistent_checkpoints_are_used(tmp_path: Path) -> None:
     assert found.name == "ab+1"
 
 
+@pytest.mark.long
 @pytest.mark.real
 @with_the_default
 def test_a_worker_without_a_checkpoint_rejoins_the_others(tmp_path: Path, averaging: str) -> None:

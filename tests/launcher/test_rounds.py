@@ -60,6 +60,7 @@ def check_as_simulated(
             assert point[key] == pytest.approx(expected[key], rel=max(tolerance, 1e-6), abs=1e-9)
 
 
+@pytest.mark.long(unless=["exact-common"])
 @pytest.mark.real
 @pytest.mark.parametrize(("codec", "init"), [("exact", "common"), ("int8", "own")])
 def test_all_built_in_methods_equal_their_simulations(
@@ -77,6 +78,7 @@ def test_all_built_in_methods_equal_their_simulations(
     check_as_simulated(tmp_path / "real", config, settings, tolerance=1e-9)
 
 
+@pytest.mark.long(unless=["digits-settings1-0.0001"])
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("name", "settings", "tolerance"),

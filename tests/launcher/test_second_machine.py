@@ -198,6 +198,7 @@ def test_a_secret_in_a_file_that_the_script_opens_stops_the_invitation(two: Two)
     assert not two.inviter.runs
 
 
+@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_yesterdays_line_leads_to_the_edited_run(two: Two) -> None:
     """First the model still fits, and the friend trains on with the old code. Then it does not."""

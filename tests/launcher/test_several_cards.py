@@ -13,7 +13,7 @@ from decent.files.writing import read_json
 from launcher.test_project import write
 from launcher.test_second_machine import Person
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.long]
 SCRIPT = """
 import os, time, torch
 card = os.environ.get("CUDA_VISIBLE_DEVICES")

@@ -84,6 +84,7 @@ def run(tmp_path: Path) -> Iterator[Callable[..., Run]]:
         each.process.communicate()
 
 
+@pytest.mark.long
 def test_workers_that_wait_in_the_merge_end_with_their_launcher(run: Callable[..., Run]) -> None:
     job = run(ENDLESS.replace("while True", "while me == 0 or gossip.steps < 5") + "gossip.merge()")
     status = job.folder / "out/status.json"
@@ -141,6 +142,7 @@ print(gossip.merge())
 )
 
 
+@pytest.mark.long
 def test_a_run_that_a_scheduler_ends_saves_its_state_and_resumes(run: Callable[..., Run]) -> None:
     """Schedulers send SIGTERM to one process of a job after another. Here the first ones are those
     that load the data, which ends the script."""
@@ -188,6 +190,7 @@ thread.join()
 """
 
 
+@pytest.mark.long
 def test_training_in_a_thread_saves_its_state(run: Callable[..., Run]) -> None:
     """The main thread may have a window or a server, and receives the signal, although the shell
     has had it ignored."""
@@ -210,6 +213,7 @@ OWN_HANDLER = (
 )
 
 
+@pytest.mark.long
 def test_a_signal_handler_of_the_script_is_called(run: Callable[..., Run]) -> None:
     """It replaces the checkpoint: here the script ends its loop and merges."""
     job = run(OWN_HANDLER)

@@ -48,6 +48,7 @@ def indexes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     publish("pypi", "zoo", "1", "import torchvision", "Requires-Dist: torchvision")
 
 
+@pytest.mark.long(unless=["needs0"])
 @pytest.mark.parametrize("needs", [OPTIONAL, INDIRECT])
 def test_it_comes_from_the_index_of_the_build(needs: Requirements) -> None:
     publish("cu128", "torchvision", "1+cu128", "")

@@ -85,6 +85,7 @@ def summary_of(job: Job, outcome: Any) -> Any:
     return summary
 
 
+@pytest.mark.long
 def test_a_slow_worker_skips_steps_and_accelerates_scheduler_follows(job: Job) -> None:
     """tests/real/test_data.py has a scheduler that is not wrapped."""
     prepare = """
@@ -103,6 +104,7 @@ with decent"""
     assert summary["notices"] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options", [{"num_workers": 1}, {"shuffle": True, "sizes": [3, 5, 4]}], ids=["ahead", "sizes"]
 )
@@ -125,6 +127,7 @@ def test_others_take_the_samples_of_a_worker_that_restarts(job: Job) -> None:
     assert outcome["results"][0]["data_seen"] == 1.0
 
 
+@pytest.mark.long
 def test_a_second_training_divides_the_loader_again(job: Job) -> None:
     first, training = EPOCHS.split("scheduler = ")
     script = first + 2 * ("scheduler = " + training)

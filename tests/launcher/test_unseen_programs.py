@@ -41,6 +41,7 @@ def run_until_told(job: Job, script: Script) -> tuple[dict, list[str]]:
     return outcome, [str(each.message) for each in seen]
 
 
+@pytest.mark.long(unless=["in its place"])
 @pytest.mark.parametrize("line", WRAPPERS.values(), ids=WRAPPERS)
 def test_a_wrapper_is_told(job: Job, line: str) -> None:
     Path("wrapper.py").write_text(f"import os, subprocess, sys\n{line}")
@@ -49,11 +50,13 @@ def test_a_wrapper_is_told(job: Job, line: str) -> None:
     assert results_in(job.log(0) + job.log(1))[0] == LEARNED
 
 
+@pytest.mark.long
 def test_jupyter_execute_is_told(job: Job) -> None:
     with pytest.raises(ConfigError, match=r"ipykernel_launcher.*decent launch train\.ipynb"):
         run_until_told(job, Script(command="jupyter", arguments=("execute", "inner.ipynb")))
 
 
+@pytest.mark.long
 def test_a_script_may_use_such_a_program_before_it_trains(job: Job) -> None:
     prepare = f"import subprocess, sys\n{WRAPPERS['without variables']}"
     Path("train.py").write_text("\n".join([prepare, SETUP, LOOP]))
@@ -62,6 +65,7 @@ def test_a_script_may_use_such_a_program_before_it_trains(job: Job) -> None:
     assert (outcome["faults"], outcome["merged_among"]) == ([], [0, 1])
 
 
+@pytest.mark.long
 def test_loaders_and_programs_without_torch_are_not_named(job: Job) -> None:
     script = f"""
 import subprocess, time

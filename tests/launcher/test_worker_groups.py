@@ -54,6 +54,7 @@ with decent.Gossip(model, optimizer) as gossip:
 """
 
 
+@pytest.mark.long
 def test_worker_groups_train_restart_and_merge(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     """One has a model in several copies, the other one in parts, and loses a process on the way:
     all of it comes back from its checkpoint, and nobody else has waited."""
@@ -95,6 +96,7 @@ with decent.Gossip(model, torch.optim.SGD(model.parameters(), lr=0.1)):
 """
 
 
+@pytest.mark.long(unless=["1"])
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 def test_lines_of_the_ranks_are_not_mixed(
     job: Job, monkeypatch: pytest.MonkeyPatch, unbuffered: str

@@ -183,6 +183,7 @@ def test_a_batch_has_equal_parts() -> None:
         digits(micro_batch=5)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(shutil.which("g++") is None, reason="torch.compile needs a C++ compiler")
 def test_a_compiled_model_is_trained_in_the_same_way() -> None:
     torch.testing.assert_close(after_steps(digits(compile=True)), after_steps(digits()))

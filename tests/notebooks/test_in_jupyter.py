@@ -17,7 +17,7 @@ from decent.launcher.rendezvous import RendezvousAddress
 from decent.transport.rendezvous_server import RendezvousServer
 from notebooks.common import DECENT, LEARNED, LOOP, RESULT, SETUP, run_in_kernel, write_notebook
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.long]
 
 
 def test_a_cell_joins_the_run_of_a_notebook(tmp_path: Path, place: RendezvousAddress) -> None:

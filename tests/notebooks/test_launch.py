@@ -82,6 +82,7 @@ def log(worker: int) -> str:
     return Path(f"run/workers/{worker}/log.txt").read_text()
 
 
+@pytest.mark.long
 def test_two_workers_print_what_a_kernel_prints(tmp_path: Path) -> None:
     cells = [*PLAIN, *MAGICS, SETUP, f"%%time\n{LOOP}", *AFTER_TRAINING, RESULT]
     (tmp_path / "kernel").mkdir()
@@ -157,6 +158,7 @@ ERRORS = {
 }
 
 
+@pytest.mark.long(unless=["timed", "in a script"])
 @pytest.mark.parametrize(("cell", "line"), ERRORS.values(), ids=ERRORS)
 def test_an_error_ends_the_worker_and_names_its_cell(cell: str, line: int | None) -> None:
     Path("script.py").write_text("fail()")
@@ -176,6 +178,7 @@ def test_a_syntax_error_names_its_cell() -> None:
     assert 'a.ipynb, cell 2", line 2\n    x = = 2' in log(0)
 
 
+@pytest.mark.long
 def test_an_interrupted_notebook_resumes() -> None:
     def interrupt(statuses: Statuses) -> None:
         if not Path("go").exists() and all(each["step"] > 5 for each in statuses):

@@ -54,6 +54,7 @@ def test_steps_that_slow_workers_skip_are_not_taken_for_missing_exchanges() -> N
     assert summary_of(words, ended)["notices"] == []
 
 
+@pytest.mark.long(unless=["averaging=once topology.models=2-a higher topology.rate"])
 @pytest.mark.parametrize(
     ("words", "remedy"),
     [

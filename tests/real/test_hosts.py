@@ -99,6 +99,7 @@ with own.gossip:
 """
 
 
+@pytest.mark.long
 def test_a_host_joins_late_and_the_first_one_leaves(
     project: Project, place: RendezvousAddress
 ) -> None:
@@ -150,6 +151,7 @@ with own.gossip:
 """
 
 
+@pytest.mark.long
 def test_interrupted_hosts_continue_with_the_same_commands_and_one_fails(
     project: Project, place: RendezvousAddress
 ) -> None:

@@ -12,7 +12,7 @@ from decent.launcher.rendezvous import RendezvousAddress
 from decent.transport.rendezvous_server import RendezvousServer
 from real.runs import Command, Project, Run, send, wait_until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.long]
 
 SLEEPER = """
 import pathlib, sys, time

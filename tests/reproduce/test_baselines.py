@@ -16,11 +16,13 @@ from decent.topology.varying import static
 HOME = Path(__file__).resolve().parents[2] / "experiments" / "baselines"
 
 
+@pytest.mark.long(unless=["digits-15"])
 @pytest.mark.parametrize(("name", "cells"), [("fashion", 16), ("digits", 15), ("skew", 15)])
 def test_a_sweep_has_all_its_methods_and_cases(name: str, cells: int) -> None:
     assert len(read_sweep_file(HOME / f"{name}.toml").cells) == cells
 
 
+@pytest.mark.long(unless=["D2-options0"])
 @pytest.mark.parametrize(("name", "options"), [("D2", {}), ("MoTEF", {"share": 0.5})])
 def test_different_data_cause_no_bias(name: str, options: dict[str, float]) -> None:
     ring = family("ring", 4)

@@ -101,6 +101,7 @@ def test_training_lasts_from_the_earliest_second_step_to_the_last() -> None:
     assert read_steps("7 0 4\n8 1 4\n8 5 2\n7 6 2\n7 9 1\n") == (4, [3, 2], [7, 6])
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_steps_and_their_samples_are_observed(tmp_path: Path) -> None:
     script = """

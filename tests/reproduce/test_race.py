@@ -91,6 +91,7 @@ def test_no_rival_is_held_back_by_the_end_of_its_grid() -> None:
         assert period == 1 or period > min(cell.model.periods)
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_workers_do_not_start_if_their_costs_cannot_be_scaled() -> None:
     environment = os.environ | {"PYTHONPATH": str(RACE.folder / "startup"), "RACE_SCALE": "2"}
@@ -100,6 +101,7 @@ def test_workers_do_not_start_if_their_costs_cannot_be_scaled() -> None:
     assert b"cannot scale the costs" in done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_the_losses_that_rivals_share_are_equal() -> None:
     def loss(contender: str, machines: int) -> float:

@@ -64,6 +64,7 @@ def conserved(nodes: Sequence[Node]) -> np.ndarray[Any, Any]:
     return np.asarray(states[:, 0].mean(0) + states[:, 1:].sum(1).mean(0) / 2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("dynamics", "dtype"), [(Acid(), "float32"), (Gossip(), "float64")])
 def test_the_mean_is_conserved_to_rounding(
     start: Start, dynamics: Dynamics, dtype: str, record_property: Callable[[str, object], None]

@@ -20,6 +20,7 @@ print(torch._inductor.config.max_autotune, torch.compiler.config.job_id)
 """
 
 
+@pytest.mark.long(unless=["import decent.runtime.process.warm"])
 @pytest.mark.real
 @pytest.mark.parametrize("before", ["", "import decent.runtime.process.warm"])
 def test_they_apply_although_torch_is_loaded(before: str) -> None:

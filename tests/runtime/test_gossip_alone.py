@@ -118,6 +118,7 @@ def test_impossible_uses_are_refused(tmp_path: Path) -> None:
         gossip.merge()
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_a_script_runs_with_plain_python(tmp_path: Path) -> None:
     script = tmp_path / "script.py"

@@ -124,6 +124,7 @@ print("threads:", torch.get_num_threads(), sorted(blas), os.environ.get("OMP_NUM
 """
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_one_worker_has_the_threads_of_the_script_alone(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(REPORTS)

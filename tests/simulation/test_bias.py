@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
+import pytest
 
 from decent.dynamics import Array, Dadao, system_on
 from decent.observe.audit.balance import AuditReport, audit
@@ -66,6 +67,7 @@ def solve(lose_one: bool, **options: Any) -> tuple[Array, Array, AuditReport]:
     return points, missed, audit(ledgers)
 
 
+@pytest.mark.long
 def test_a_missing_half_moves_the_solution_as_predicted() -> None:
     points, missed, report = solve(lose_one=True)
     system = system_on(Dadao(MU, L), GRAPH)
@@ -80,6 +82,7 @@ def test_a_missing_half_moves_the_solution_as_predicted() -> None:
     assert "without effect at worker 0" in finding.what
 
 
+@pytest.mark.long
 def test_the_protocol_loses_no_half() -> None:
     """Messages are lost, repeated and delayed; these faults end early."""
     faults = [lose(0.2, 0.0, 100.0), duplicate(0.2, 0.0, 100.0), cut(0, 1, 5.0, 2.0)]

@@ -22,6 +22,7 @@ def accuracies(*overrides: str) -> tuple[float, float, float]:
     return local, outcome["merged"]["accuracy"], sent
 
 
+@pytest.mark.long
 def test_sparse_gossip_and_one_merge_recover_what_isolation_loses() -> None:
     local, merged, sent = accuracies()
     assert 30 <= sent <= 50

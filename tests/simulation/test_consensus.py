@@ -42,6 +42,7 @@ def distances(
     return list(found.mean(axis=0))
 
 
+@pytest.mark.long
 def test_decay_is_exact_if_momentum_follows_measured_rates() -> None:
     """The tolerance is the error of 12 seeds."""
     times = list(np.linspace(8.0, 25.6, 6))
@@ -49,6 +50,7 @@ def test_decay_is_exact_if_momentum_follows_measured_rates() -> None:
     assert slope == pytest.approx(-0.18869, rel=0.15)
 
 
+@pytest.mark.long(unless=["6.0"])
 @pytest.mark.parametrize("round_trip", [3.0, 6.0])
 def test_adapted_momentum_converges_at_any_delay(round_trip: float) -> None:
     early, late = distances(Acid(), [20.0, 60.0], 3, round_trip / 2)

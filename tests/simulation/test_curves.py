@@ -61,6 +61,7 @@ def between_the_ends(view: View) -> Iterator[Contact]:
         yield 1.13 + 0.17 * view.worker + 1.41 * turn, peers[turn % len(peers)]
 
 
+@pytest.mark.long(unless=["gossip-ridge"])
 @pytest.mark.parametrize("task", ["digits", "ridge"])
 @pytest.mark.parametrize("dynamics", ["gossip", "a2cid2"])
 def test_network_without_delays_and_ideal_end_at_the_same_point(task: str, dynamics: str) -> None:
@@ -88,6 +89,7 @@ class Careless(Digits):
         return super().evaluate(model.eval())
 
 
+@pytest.mark.long(unless=["averaging=diloco"])
 @pytest.mark.parametrize(
     "words", ["averaging=all", "averaging=gossip", "averaging=diloco", "topology.rate=1"]
 )

@@ -339,6 +339,7 @@ def wrong(verdicts: dict[Change, str]) -> dict[Change, str]:
     return {key: each for key, each in verdicts.items() if each not in ("acts", "refused", "named")}
 
 
+@pytest.mark.long(unless=["network-gossip", "dpsgd", "sgp"])
 @pytest.mark.parametrize("method", METHODS)
 def test_a_key_acts_or_is_refused_or_is_named(method: str) -> None:
     verdicts = verdicts_on(METHODS[method], CHANGES)
@@ -346,6 +347,7 @@ def test_a_key_acts_or_is_refused_or_is_named(method: str) -> None:
     assert all(each == "refused" for key, each in verdicts.items() if key.key in ALWAYS_REFUSED)
 
 
+@pytest.mark.long(unless=["ideal"])
 @pytest.mark.parametrize("method", ["network-pairs", "ideal", "dpsgd"])
 def test_a_key_that_needs_another_is_not_ignored_without_it(method: str) -> None:
     assert wrong(verdicts_on(METHODS[method], WITHOUT_THEIR_PARTNER)) == {}

@@ -67,6 +67,7 @@ def test_the_panels(home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     assert marker.get_ydata()[0] == np.mean([run.merged["accuracy"] for run in runs])
 
 
+@pytest.mark.long(unless=[".svg"])
 @pytest.mark.parametrize("suffix", style.FORMATS)
 def test_files_are_reproducible(home: Path, tmp_path: Path, suffix: str) -> None:
     files = [tmp_path / f"{name}{suffix}" for name in "ab"]

@@ -159,6 +159,7 @@ def has_ended(pid: int) -> bool:
         return True
 
 
+@pytest.mark.long(unless=["2"])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_a_sweep_continues_after_a_signal(file: Path, number: int) -> None:
     edit(file, "1.0, 2.0, 3.0, 10.0", "1.0, 2.0")
@@ -191,6 +192,18 @@ def test_a_crashed_process(file: Path) -> None:
     assert "seed 2: the process of this run has crashed (exit code 9)" in done.stderr
 
 
+@pytest.mark.long(
+    unless=[
+        "[1, 2]-[0, 1]-the tuning seed 0 is also reported",
+        "[1, 2]-[1, 1]-different seeds",
+        "seeds-sedes-seeds?",
+        "steps = 4-seed = 4-cannot choose its seeds",
+        "steps = 4-steps = -4-steps",
+        "[1.0, 2.0, 3.0, 10.0]-0.1-a list of values",
+        '[methods."=D-PSGD"]-[methods]-methods.method is not a table',
+        '"dpsgd"-"dpsdg"-there is no method \'dpsdg\'',
+    ]
+)
 @pytest.mark.parametrize(
     ("old", "new", "words"),
     [

@@ -101,6 +101,7 @@ for x in torch.utils.data.DataLoader(torch.randn(64, 2), 8):
 """
 
 
+@pytest.mark.long(unless=["0-options1-seen1", "1-options2-seen2"])
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("count", "options", "seen"),

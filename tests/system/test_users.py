@@ -100,6 +100,7 @@ def test_the_demo(make: Make, system: str) -> None:
     assert summary(machine, "пуск")["merged"]["accuracy"] > 0.9
 
 
+@pytest.mark.long
 def test_a_killed_worker_is_left_out(make: Make) -> None:
     machine = make("portable")
     assert "worker 1 died" in machine.run("launch -n 3 -o run train.py die", code=1)
@@ -107,6 +108,7 @@ def test_a_killed_worker_is_left_out(make: Make) -> None:
     assert "χ² from step 0" in log(machine, 2)
 
 
+@pytest.mark.long
 @on_both
 def test_ctrl_c_and_resume_on_either_system(make: Make, system: str) -> None:
     machine, other = make(system), make("own")
@@ -124,6 +126,7 @@ def test_ctrl_c_and_resume_on_either_system(make: Make, system: str) -> None:
         assert summary(each)["merged_among"] == [0, 1]
 
 
+@pytest.mark.long
 def test_workers_end_when_their_command_is_killed(make: Make) -> None:
     machine = make("portable")
     run = machine.start("launch -n 2 -o run train.py wait")
@@ -133,6 +136,7 @@ def test_workers_end_when_their_command_is_killed(make: Make) -> None:
     until(lambda: not machine.processes(), "its workers end", 60)
 
 
+@pytest.mark.long
 @on_both
 def test_another_system_joins_and_gets_the_same_model(make: Make, system: str) -> None:
     host, friend = make("own"), make(system)
@@ -148,6 +152,7 @@ def test_another_system_joins_and_gets_the_same_model(make: Make, system: str) -
     assert merged(friend) == merged(host)
 
 
+@pytest.mark.long
 def test_the_other_commands(make: Make) -> None:
     machine = make("portable")
     machine.run("simulate digits -n 3 --set steps=50 -o run")

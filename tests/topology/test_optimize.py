@@ -32,6 +32,15 @@ def graph_of(row: dict[str, Any]) -> Topology:
     return family("tree" if name == "binary" else name, row["n"])
 
 
+@pytest.mark.long(
+    unless=[
+        "ring",
+        "star",
+        "grid 4x4",
+        "barbell: two K5 joined by one edge",
+        "binary tree of depth 3",
+    ]
+)
 @pytest.mark.parametrize("row", TABLE["cases"], ids=lambda row: row["graph"])
 def test_agrees_with_the_reference_table(row: dict[str, Any]) -> None:
     best = optimize(graph_of(row), 1.0, prune=False)

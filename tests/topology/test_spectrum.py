@@ -133,6 +133,17 @@ def both_agree(topology: Topology) -> None:
     np.testing.assert_allclose(other, each, rtol=3e-7)
 
 
+@pytest.mark.long(
+    unless=[
+        "ring-999-options0-False",
+        "star-400-options2-False",
+        "grid-720-options3-False",
+        "watts_strogatz-600-options5-False",
+        "torus-400-options6-True",
+        "exponential-300-options7-True",
+        "erdos_renyi-300-options9-True",
+    ]
+)
 @pytest.mark.parametrize(("name", "n", "options", "well"), LARGE)
 def test_agrees_with_dense_matrices(name: str, n: int, options: dict, well: bool) -> None:
     """Both sparse methods are tested, each on suitable graphs, with rates from 0.1 to 10."""

@@ -227,6 +227,9 @@ def test_a_configuration_takes_weights_as_relative_rates(tmp_path: Path) -> None
     assert config.make_topology().rates == (0.5, 1.0)
 
 
+@pytest.mark.long(
+    unless=["graph.toml-[[worker]]\\nname = 'w{0}'\\n[[edge]]\\nbetween = ['w{0}', 'w{1}']\\n"]
+)
 @pytest.mark.parametrize(
     ("name", "entry"),
     [

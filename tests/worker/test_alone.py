@@ -49,6 +49,7 @@ def test_no_worker_is_merged_with_itself_only(data: st.DataObject, graph: Topolo
     assert all(any(end in why for end in ends) for why in c.down.values())
 
 
+@pytest.mark.long(unless=["sleepers0-6.0", "sleepers1-30.0", "sleepers4-6.0", "sleepers5-30.0"])
 @pytest.mark.parametrize(
     ("sleepers", "for_s"),
     [([1], 6.0), ([0], 30.0), ([0], 400.0), ([3], 400.0), ([1, 2], 6.0), ([1, 2], 30.0)],

@@ -89,6 +89,7 @@ def test_runs_balance_with_any_deaths(
     assert report.incomplete == sorted(c.down)
 
 
+@pytest.mark.long(unless=["dynamics0-f4"])
 @pytest.mark.parametrize(("dynamics", "dtype"), [*zip(DYNAMICS, ["f4", "f4", "f8"], strict=True)])
 def test_a_long_run_balances_to_rounding(dynamics: Dynamics, dtype: str) -> None:
     """There are many balances, and the vectors are long enough for rows of signs."""

@@ -82,6 +82,7 @@ def test_no_more_is_sent_than_the_rate_allows_at_any_time(
     np.testing.assert_allclose(c.total(), before, rtol=0, atol=1e-9)
 
 
+@pytest.mark.long
 def test_the_bandwidth_is_used_and_further_contacts_are_skipped() -> None:
     """The schedule asks for much more than the bandwidth allows."""
     rate = 4000.0

@@ -77,6 +77,7 @@ def test_a_large_run_finds_the_rate_of_its_links_within_a_few_steps() -> None:
 
 @pytest.mark.usefixtures("few_collectors")
 class TestWithFewWorkers:
+    @pytest.mark.long
     @examples(5)
     @given(st.integers(3, 6), st.sampled_from([4, 12, 200]), st.integers(0, 1000))
     def test_every_step_counts_once(self, n: int, chunk: int, seed: int) -> None:
@@ -142,6 +143,7 @@ def large_run(n: int, values: int = 24_000) -> Cluster:
     return make(n, initial=np.tile(start, (n, 1)), steps=10, limits=limits)
 
 
+@pytest.mark.long
 def test_what_a_round_sends_does_not_shrink_with_the_run() -> None:
     sent = {}
     for n in (11, 12, 24):

@@ -245,6 +245,7 @@ def test_a_worker_that_joins_at_a_late_step_sends_after_each_of_its_own() -> Non
     assert c.run(8.0).workers[2].context.stats.means > 40
 
 
+@pytest.mark.long(unless=["2-0"])
 @pytest.mark.parametrize("sleeper", [0, 1])
 @pytest.mark.parametrize("n", [2, 3])
 def test_a_worker_that_has_slept_does_not_pull_the_model_back(n: int, sleeper: int) -> None:
@@ -259,6 +260,7 @@ def test_a_worker_that_has_slept_does_not_pull_the_model_back(n: int, sleeper: i
     assert max(errors) < 0.1
 
 
+@pytest.mark.long(unless=["5.0"])
 @pytest.mark.parametrize("away_s", [0.0, 2.0, 5.0, 12.0])
 def test_a_worker_that_wakes_up_without_a_network_contributes_again(away_s: float) -> None:
     """Its first updates reach no peer, and it has to give them up."""
@@ -269,6 +271,7 @@ def test_a_worker_that_wakes_up_without_a_network_contributes_again(away_s: floa
     assert bytes_of(c, "partial") == 0
 
 
+@pytest.mark.long(unless=["side1"])
 @pytest.mark.parametrize("side", [[0], [1], [0, 1], [1, 2]])
 def test_the_sides_of_a_split_network_are_averaged_when_it_heals(side: list[int]) -> None:
     def learner(worker: Worker) -> None:
@@ -282,6 +285,7 @@ def test_the_sides_of_a_split_network_are_averaged_when_it_heals(side: list[int]
     assert c.merges[0].among == (0, 1, 2, 3)
 
 
+@pytest.mark.long(unless=["sleep-2"])
 @pytest.mark.parametrize("n", [2, 3])
 @pytest.mark.parametrize("fault", ["sleep", "cut"])
 def test_a_break_of_minutes_costs_no_whole_model(n: int, fault: str) -> None:
@@ -454,6 +458,7 @@ def test_a_worker_that_diverges_slowly_is_left_out_when_the_others_have_calmed_d
     assert max(errors) < 0.3
 
 
+@pytest.mark.long(unless=["1.3"])
 @pytest.mark.parametrize("slowest", [1.0, 1.3, 3.0])
 def test_values_that_all_scripts_write_stay_as_written(slowest: float) -> None:
     written = set[int]()
@@ -480,6 +485,7 @@ def test_values_that_all_scripts_write_stay_as_written(slowest: float) -> None:
     assert not any(worker.context.stats.left_out for worker in c.workers.values())
 
 
+@pytest.mark.long(unless=["True"])
 @pytest.mark.parametrize("whole", [False, True])
 def test_the_data_of_the_slowest_worker_do_not_decide_the_result(whole: bool) -> None:
     def learner(worker: Worker) -> None:
@@ -504,6 +510,7 @@ def test_a_worker_that_leaves_sends_what_it_has_learned() -> None:
 # the rate
 
 
+@pytest.mark.long(unless=["60000-32768-0.1"])
 @pytest.mark.parametrize("bits", [0.1, 0.5, 3.0])
 @pytest.mark.parametrize(("values", "chunk"), [(60_000, 32_768), (120_000, 512)])
 def test_workers_fill_their_uplinks_without_a_queue(bits: float, values: int, chunk: int) -> None:
@@ -531,6 +538,7 @@ def test_a_slow_uplink_does_not_limit_what_the_others_send() -> None:
     assert 0.7 < 8 * sent[2] / 20 / 40_000 < 1.05
 
 
+@pytest.mark.long(unless=["1.0"])
 @pytest.mark.parametrize("queue_s", [1.0, 2.0])
 def test_a_queue_in_one_uplink_does_not_stop_the_others(queue_s: float) -> None:
     c = make(merge=False, steps=400, paces=[Pace(0.05, 0.1)] * 3).run(2.0)
@@ -565,6 +573,7 @@ def test_a_parameter_beyond_the_range_of_the_integers_is_refused() -> None:
         make(initial=np.full((3, 4), 1e12))
 
 
+@pytest.mark.long(unless=["nan"])
 @pytest.mark.parametrize("value", [math.nan, math.inf, 1e30])
 def test_a_worker_that_diverges_ends_alone(value: float) -> None:
     def spoil(c: Cluster) -> None:

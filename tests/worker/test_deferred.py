@@ -26,6 +26,7 @@ RING = family("ring", 4, rate=2.0)
 LIMITS = Limits(chunk=2, window=2, beat_s=0.5, silent_s=2.0, dead_s=4.0, start_s=10.0)
 
 
+@pytest.mark.long(unless=["dynamics0-topk"])
 @pytest.mark.parametrize(
     ("dynamics", "codec"), [*zip(DYNAMICS, ["topk", "exact", "int8"], strict=True)]
 )

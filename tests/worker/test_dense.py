@@ -180,6 +180,7 @@ def test_a_run_keeps_its_pieces(fault: str, has_dense_pieces: bool) -> None:
     assert bytes_of(c, "values" if fault == "resume" else "partial") == 0
 
 
+@pytest.mark.long(unless=["100-3-True-0.4"])
 @pytest.mark.parametrize(
     ("link_bits", "work_steps", "is_dense", "sent_bits"),
     [(100, 0.01, True, 2.3), (3, 0.01, True, 1.2), (0.3, 0.01, False, 0.27), (100, 3, True, 0.4)],
@@ -200,6 +201,7 @@ def test_link_and_processor_choose_the_code(
     assert sent == pytest.approx(sent_bits, rel=0.2)
 
 
+@pytest.mark.long(unless=["0.8-4"])
 @pytest.mark.parametrize(
     ("work_steps", "round_steps"), [(0.01, 1), (0.06, 1.5), (0.3, 2), (0.8, 4)]
 )
@@ -216,6 +218,7 @@ def test_a_shared_core_is_spared_until_a_round_takes_two_steps(
     assert 60 / (stats.dense_rounds - before) == pytest.approx(round_steps, rel=0.15)
 
 
+@pytest.mark.long(unless=["100-6-expected3"])
 @pytest.mark.parametrize(
     ("link_bits", "work_steps", "expected"),
     [(100, 0.01, []), (1, 0.01, []), (0.1, 0.01, ["link"]), (100, 6, ["processor"])],
@@ -230,6 +233,7 @@ def test_the_user_is_told_what_delays_the_updates(
     assert find_limits([c.workers[0].context.stats.as_dict()]) == expected
 
 
+@pytest.mark.long(unless=["nan"])
 @pytest.mark.parametrize("value", [math.nan, math.inf, 1e30])
 def test_a_worker_that_diverges_ends_alone(value: float) -> None:
     def learner(worker: Worker) -> None:

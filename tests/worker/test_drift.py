@@ -93,6 +93,7 @@ def oppose(worker: Worker) -> None:
     worker.slots.array[0] += 0.03 * AWAY[worker.me] + step_of(worker.me, worker.context.clock.steps)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("lr", "momentum", "lag"), [(0.01, 0.9, 0), (0.1, 0.9, 1), (1.0, 0.5, 1), (0.1, 0.5, 2)]
 )
@@ -103,6 +104,7 @@ def test_the_model_ends_nearer_to_the_optimum(lr: float, momentum: float, lag: i
     assert error_of(lr, lag, momentum, corrects=True) < 0.9 * before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("lr", "momentum"), [(0.5, 0.0), (1.0, 0.0), (0.03, 0.9), (0.3, 0.9)])
 def test_the_correction_does_no_harm_at_high_rates(lr: float, momentum: float) -> None:
     before = error_of(lr, 1, momentum, corrects=False)
@@ -142,6 +144,7 @@ def test_what_is_set_aside_is_not_lost(lag: int, uplink_bps: float | None, seed:
     assert not any(means(worker).replica.aside for worker in c.workers.values())
 
 
+@pytest.mark.long(unless=["killed"])
 @pytest.mark.parametrize("faults", [[resume(12.0)], [kill(2, 12.0)]], ids=["resumed", "killed"])
 def test_a_fault_during_the_correction_leaves_a_sound_model(faults: list[Any]) -> None:
     def learn(worker: Worker) -> None:
@@ -190,6 +193,7 @@ def test_the_correction_is_refused_if_rates_must_stay() -> None:
         Continuous(scale_lr=False, correct_drift=True)
 
 
+@pytest.mark.long
 def test_nothing_is_set_aside_where_that_does_not_help() -> None:
     same, adam, clamped = (private(oppose, 1) for _ in range(3))
     for me in range(WORKERS):

@@ -148,6 +148,7 @@ def test_the_merge_has_every_step_once_whatever_the_network_does(
     assert np.std(c.merges[0].result - expected) < STEP
 
 
+@pytest.mark.long(unless=["plain-dense"])
 @pytest.mark.parametrize("code", CODES)
 @pytest.mark.parametrize("dynamics", [Gossip(), Acid()], ids=["plain", "a2cid2"])
 def test_the_models_stay_together_and_the_ledgers_agree(code: str, dynamics: Any) -> None:
@@ -174,6 +175,7 @@ def test_the_audit_finds_an_edge_whose_ends_have_added_different_vectors() -> No
     assert audit(ledgers).findings
 
 
+@pytest.mark.long(unless=["restart-dense"])
 @pytest.mark.parametrize("code", CODES)
 @pytest.mark.parametrize("cause", ["restart", "checkpoint", "damage", "own initial models"])
 def test_an_edge_is_repaired_without_disturbing_the_models(code: str, cause: str) -> None:
@@ -282,6 +284,7 @@ def test_a_bandwidth_limit_holds() -> None:
         assert 0.7 < worker.context.stats.bytes_sent / (50 * 4000) < 1.05
 
 
+@pytest.mark.long
 def test_a_rate_that_the_user_sets_is_kept() -> None:
     c = gossip(family("ring", 8, rate=0.1), 500).run(500)
     assert np.mean([rounds(c, me, (me + 1) % 8) for me in range(8)]) == pytest.approx(50, rel=0.15)
@@ -310,6 +313,7 @@ def test_the_merge_takes_a_few_bits_and_loses_little() -> None:
     assert np.std(c.merges[0].result - models(c).mean(0)) < 0.2 * STEP * spread(c)
 
 
+@pytest.mark.long(unless=["-two sites"])
 @pytest.mark.parametrize("site", [1, 4], ids=["one slow worker", "two sites"])
 @pytest.mark.parametrize("killed", [[], [testing.kill(5, at_s=49)]], ids=["", "and a death"])
 def test_each_chunk_of_the_merge_crosses_a_slow_link_once(site: int, killed: list[Any]) -> None:

@@ -47,6 +47,7 @@ def steps_behind(n: int, delay_steps: float, holds: bool) -> float:
     return float(np.mean(lags))
 
 
+@pytest.mark.long(unless=["4.5-2"])
 @pytest.mark.parametrize("n", [2, 4])
 @pytest.mark.parametrize("delay_steps", [2.3, 4.5])
 def test_workers_keep_up_with_one_machine(n: int, delay_steps: float) -> None:

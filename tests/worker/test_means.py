@@ -65,6 +65,7 @@ def test_rounding_changes_neither_the_sum_nor_the_agreement(codec: str, name: st
     assert audit(as_written(ledgers)).balanced
 
 
+@pytest.mark.long(unless=["0.01-2-25.0"])
 @pytest.mark.parametrize(
     ("latency_s", "value_bytes", "settled_s"), [(0.01, 2, 25.0), (1.0, 1, 100.0)]
 )
@@ -132,6 +133,7 @@ def walk_to_the_merge(
     return sum(sent.values()) / len(sent) / 512, float(error)
 
 
+@pytest.mark.long(unless=["options1", "options4"])
 @pytest.mark.parametrize(
     "options",
     [
@@ -149,6 +151,7 @@ def test_the_merge_sends_differences_in_8_bits(options: dict[str, Any]) -> None:
     assert 0 < error < 1e-4
 
 
+@pytest.mark.long(unless=["options1"])
 @pytest.mark.parametrize(
     "options",
     [
@@ -198,6 +201,7 @@ def test_a_slow_worker_does_not_delay_the_others() -> None:
     assert taken(c) == [12] * 6
 
 
+@pytest.mark.long(unless=["complete"])
 @pytest.mark.parametrize("family_name", ["complete", "hypercube"])
 def test_all_workers_send_about_as_much(family_name: str) -> None:
     """With one tree, its root would send the mean to all workers."""
@@ -238,6 +242,7 @@ def test_a_dead_worker_is_left_out_of_the_mean() -> None:
     assert min(taken(c)[me] for me in c.alive) >= 5
 
 
+@pytest.mark.long(unless=["22.5"])
 @pytest.mark.parametrize("again_s", [12.0, 22.5])
 def test_a_restarted_worker_takes_part_in_later_means(again_s: float) -> None:
     c = cluster(

@@ -45,6 +45,7 @@ def results(c: Cluster) -> list[Any]:
     return [c.workers[me].meetings.result for me in c.alive]
 
 
+@pytest.mark.long(unless=["0.1-one calls-never"])
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("callers", [(3,), range(7)], ids=["one calls", "all call"])
 @pytest.mark.parametrize("loss", [0.0, 0.1])
@@ -64,6 +65,7 @@ def test_the_last_meeting_is_the_merge(method: str, callers: Any, loss: float) -
     assert c.finished()
 
 
+@pytest.mark.long(unless=["never"])
 @pytest.mark.parametrize("method", METHODS)
 def test_workers_that_have_begun_to_merge_take_part(method: str) -> None:
     c = run(method, 10, faults=[testing.slow(3, 1.2)]).run(11)
@@ -84,6 +86,7 @@ def test_a_meeting_changes_no_model() -> None:
     assert not any(worker.meetings for worker in with_meeting.workers.values())
 
 
+@pytest.mark.long(unless=["0.1-never"])
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("after_s", [0.0, 0.03, 0.06, 0.1])
 def test_a_lost_worker_is_left_out(method: str, after_s: float) -> None:
@@ -94,6 +97,7 @@ def test_a_lost_worker_is_left_out(method: str, after_s: float) -> None:
     assert all(np.array_equal(each, met[0]) for each in met)
 
 
+@pytest.mark.long(unless=["diloco"])
 @pytest.mark.parametrize("method", ["gossip", "local-sgd", "diloco"])
 def test_a_worker_without_a_part_of_the_batch_does_not_count(method: str) -> None:
     def final_model(idle_step: float) -> Any:

@@ -32,6 +32,7 @@ def begin_merge(c: Cluster) -> None:
         c._act_if_alive(worker, c._schedule_next_step)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("saves", [False, True])
 def test_the_end_of_gossip_needs_no_further_copy(saves: bool) -> None:
     limits = replace(LIMITS, chunk=4096, window=4)
@@ -56,6 +57,7 @@ def test_the_end_of_gossip_needs_no_further_copy(saves: bool) -> None:
     assert peak / len(spares) < 0.25 * spares[0].nbytes
 
 
+@pytest.mark.long(unless=["0.15-never"])
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("after_s", [0.0, 0.06, 0.1, 0.15])
 def test_a_meeting_survives_a_death_while_its_memory_moves(method: str, after_s: float) -> None:
@@ -72,6 +74,7 @@ def test_a_meeting_survives_a_death_while_its_memory_moves(method: str, after_s:
     assert all(np.array_equal(each, met[0]) for each in met)
 
 
+@pytest.mark.long(unless=["0.15"])
 @pytest.mark.parametrize("after_s", [0.0, 0.03, 0.06, 0.1, 0.15])
 def test_survivors_of_a_merge_in_spare_memory_agree(after_s: float) -> None:
     c = run("gossip", 10, merge=False, faults=[testing.kill(0, at_s=12 + after_s)]).run(12)

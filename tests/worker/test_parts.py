@@ -100,6 +100,7 @@ def test_the_others_take_the_part_of_a_silent_worker(lost: int, pause_s: float) 
     assert run.end_s < 600 * 0.15
 
 
+@pytest.mark.long(unless=["large1"])
 @pytest.mark.parametrize("large", [Machine(3, 0.7, slowdown=4), Machine(1, 0.7, pause=(50, 30))])
 def test_a_small_card_waits_for_the_one_that_has_room(large: Machine) -> None:
     assert Run([Machine(0.3, most=16), large], steps=200).train().missed == 0
@@ -111,6 +112,18 @@ def test_late_reports_make_nobody_wait() -> None:
     assert run.missed == 0
 
 
+@pytest.mark.long(
+    unless=[
+        "own0-0.08",
+        "own0-0.4",
+        "own1-0.02",
+        "own1-0.08",
+        "own1-0.4",
+        "own2-0.02",
+        "own2-0.08",
+        "own2-0.4",
+    ]
+)
 @pytest.mark.parametrize("noise", [0.02, 0.08, 0.4])
 @pytest.mark.parametrize("own", [Machine(0.3), Machine(0.3, 0.5, 3), Machine(0.3, slowdown=2)])
 def test_the_speedup_is_true_or_not_reported(own: Machine, noise: float) -> None:

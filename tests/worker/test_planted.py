@@ -65,6 +65,7 @@ def planted(request: pytest.FixtureRequest) -> Planted:
     return Planted(request.param)
 
 
+@pytest.mark.long(unless=["gossip"])
 def test_a_reply_without_effect_is_found(planted: Planted) -> None:
     """The initiator counts a reply as applied, but its slots do not change."""
 
@@ -143,6 +144,7 @@ def test_a_flipped_bit_in_a_request_affects_both_ends_alike() -> None:
     assert planted.audit().balanced
 
 
+@pytest.mark.long(unless=["dynamics0-1000.0"])
 @pytest.mark.parametrize(("dynamics", "by"), [*zip(DYNAMICS, [1e3, 1e-6, 1e-6], strict=True)])
 def test_parameters_changed_from_outside_are_found(dynamics: Dynamics, by: float) -> None:
     planted = Planted(dynamics)

@@ -41,6 +41,7 @@ def own_steps(c: Cluster) -> list[int]:
     return [worker.context.clock.steps for worker in c.workers.values()]
 
 
+@pytest.mark.long(unless=["speeds0"])
 @pytest.mark.parametrize("speeds", [[0.2, 1], [1, 0.2, 0.05]])
 def test_a_run_takes_as_long_as_its_fastest_worker(speeds: list[float]) -> None:
     c = unequal(speeds)
@@ -84,6 +85,7 @@ def test_a_small_plan_does_not_end_a_large_one() -> None:
     assert own_steps(c) == [100, 10]
 
 
+@pytest.mark.long(unless=["data1-0.31"])
 @pytest.mark.parametrize(("data", "expected"), [([7, 7], 0.17), ([7, 8], 0.31), ([0, 0], 0.17)])
 def test_whose_data_count(data: list[int], expected: float) -> None:
     """Worker 0 pulls towards 0, and the five times slower worker 1 towards 1."""

@@ -53,6 +53,7 @@ def test_flows_without_a_limit_have_no_rest() -> None:
         assert System(("a", "b"), np.array(flow), one, zero, -one, one, one / 2).rest is None
 
 
+@pytest.mark.long(unless=["True"])
 @pytest.mark.parametrize("at_rest", [False, True])
 def test_the_merge_of_workers_with_different_speeds(at_rest: bool) -> None:
     """Σ(x + x̃) changes by gradients only; the mean of x is not half of it."""

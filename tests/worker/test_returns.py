@@ -67,6 +67,7 @@ def happened(trace: list[dict[str, Any]], what: str) -> list[tuple[int, int]]:
     ]
 
 
+@pytest.mark.long(unless=["gossip"])
 @pytest.mark.parametrize("dynamics", DYNAMICS, ids=lambda d: d.name)
 def test_two_parts_of_a_cut_graph_meet_again(dynamics: Any) -> None:
     """The link is cut for longer than dead_s, so both count each other as dead, and meet again."""
@@ -126,6 +127,7 @@ def test_a_worker_that_has_left_returns_only_with_a_new_epoch() -> None:
     assert (one.peers[0].state, one.peers[0].epoch) == ("alive", 7)
 
 
+@pytest.mark.long(unless=["gossip"])
 @pytest.mark.parametrize("dynamics", DYNAMICS, ids=lambda d: d.name)
 def test_a_killed_worker_resumes_from_its_checkpoint(dynamics: Any) -> None:
     trace: list[dict[str, Any]] = []
@@ -155,6 +157,7 @@ def test_a_worker_that_was_given_up_resumes_too() -> None:
     balanced(c, ledgers)
 
 
+@pytest.mark.long(unless=["gossip"])
 @pytest.mark.parametrize("dynamics", DYNAMICS, ids=lambda d: d.name)
 def test_without_a_checkpoint_a_worker_downloads_a_neighbours_parameters(dynamics: Any) -> None:
     """It never starts with new parameters. Messages may be lost."""

@@ -203,6 +203,19 @@ def test_clip_limits_a_change_that_no_other_worker_shows_to_be_wrong() -> None:
     assert moved[0.1] == pytest.approx(0.1, rel=0.1)
 
 
+@pytest.mark.long(
+    unless=[
+        "0.0001--50.0-steps_s0",
+        "0.0001--50.0-steps_s1",
+        "0.0001--50.0-steps_s2",
+        "0.0001--50.0-steps_s3",
+        "0.0001-0.5-steps_s0",
+        "0.0001-0.5-steps_s1",
+        "0.0-0.5-steps_s0",
+        "0.0-0.5-steps_s1",
+        "0.0-0.5-steps_s3",
+    ]
+)
 @pytest.mark.parametrize("steps_s", [(1, 1), (1, 1.6), (1, 2, 3), (1, 1, 2, 2)])
 @pytest.mark.parametrize(("stride", "value"), [(1e-4, -50.0), (1e-4, 0.5), (0.0, 0.5)])
 def test_what_all_workers_write_stays_as_written(
@@ -283,6 +296,7 @@ def test_a_worker_that_falls_silent_in_a_mean_changes_no_sum(worker: int, at_s: 
     np.testing.assert_allclose(c.total(), start, atol=1e-12)
 
 
+@pytest.mark.long(unless=["40.0"])
 @pytest.mark.parametrize("at_s", [38.9, 39.3, 39.6, 39.8, 40.0])
 def test_a_worker_takes_no_part_in_a_mean_while_it_reads_the_model(at_s: float) -> None:
     """It would contribute its initial values, and add the mean's difference to what it has read."""
@@ -303,6 +317,7 @@ def test_a_worker_that_joins_does_not_get_a_huge_change() -> None:
     assert error(c) < GOOD
 
 
+@pytest.mark.long(unless=["30.2"])
 @pytest.mark.parametrize("at_s", [30.1, 30.2, 40.15, 46.0])
 def test_a_resumed_run_remembers_what_it_leaves_out(at_s: float) -> None:
     c = train(act=adding(1e3, 1, 21, STEPS), faults=[resume(at_s)], checkpoint_every=1)

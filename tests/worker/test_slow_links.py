@@ -49,6 +49,7 @@ def pair(bits: float, **limits: float) -> Cluster:
     return workers(2, limits=replace(DENSE, bandwidth=bandwidth, **limits))
 
 
+@pytest.mark.long(unless=["20-False-True"])
 @pytest.mark.parametrize(
     ("bits", "needs_overtime", "is_enough"),
     [(0.5, True, False), (2, True, True), (20, False, True)],

@@ -101,6 +101,7 @@ def drawn(experts: list[Model] | RemoteExperts, strategy: str, guidance: float =
     return found.x
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_remote_samples_are_the_local_ones_to_rounding(
     islands: Islands, local: list[Model]

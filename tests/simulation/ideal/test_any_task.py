@@ -54,6 +54,7 @@ def in_the_network(config: Config, until: float) -> tuple[Cluster, list[Trainer]
     return c, trainers
 
 
+@pytest.mark.long(unless=["poisson"])
 @pytest.mark.parametrize(
     "overrides",
     [

@@ -30,6 +30,7 @@ METHODS = [Gossip(0.1), Acid(0.1), Dadao(0.5, 4.0)]
 each_method = pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
 
 
+@pytest.mark.long(unless=["3"])
 @pytest.mark.parametrize("size", SIZES)
 @settings(max_examples=40)
 @given(method=methods(probes=True), drawn=st.data())
@@ -75,6 +76,7 @@ def finished(
     return engine.state(until).numpy()
 
 
+@pytest.mark.long(unless=["True-3-gossip", "True-3-a2cid2", "False-3-gossip", "False-80-gossip"])
 @each_method
 @pytest.mark.parametrize("size", [3, 80])
 @pytest.mark.parametrize("patient", [True, False])

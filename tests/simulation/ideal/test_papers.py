@@ -32,6 +32,7 @@ DECAYS = {
 }
 
 
+@pytest.mark.long(unless=["ring"])
 @pytest.mark.parametrize("name", ["ring", "star"])
 def test_dadao_replays_the_reference(name: str) -> None:
     found = replay(DATA / f"dadao_{name}16.npz")

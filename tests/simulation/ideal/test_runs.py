@@ -96,6 +96,7 @@ def check_same(one: dict[str, Any], other: dict[str, Any]) -> None:
     assert all(bool((models[0][name] == models[1][name]).all()) for name in models[0])
 
 
+@pytest.mark.long(unless=["momentum-1", "momentum-6", "consensus-1", "consensus-6"])
 @pytest.mark.parametrize("at", [1, 6])
 @pytest.mark.parametrize("kind", KINDS)
 def test_an_interrupted_run_resumes(kind: str, at: int) -> None:
@@ -196,6 +197,17 @@ def test_another_runs_checkpoint_is_refused() -> None:
         simulate(config, Path("part"), resume=True)
 
 
+@pytest.mark.long(
+    unless=[
+        "dadao, replicas",
+        "momentum",
+        "star",
+        "window",
+        "dropout, norm",
+        "one by one",
+        "consensus",
+    ]
+)
 @pytest.mark.parametrize("kind", KINDS)
 def test_curves_include_start_and_end(kind: str) -> None:
     config = described(*KINDS[kind])

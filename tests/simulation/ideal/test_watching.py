@@ -19,6 +19,7 @@ def run(out: Path | None = None, **given: Any) -> dict[str, Any]:
     return simulate(configs.load(None, [f"{key}={value}" for key, value in known.items()]), out)
 
 
+@pytest.mark.long(unless=['"digits"'])
 @pytest.mark.parametrize("task", ['"digits"', '{name = "fashion-mnist", norm = "batch"}'])
 def test_recording_does_not_change_the_results(task: str) -> None:
     if "fashion" in task:

@@ -68,6 +68,7 @@ def test_msda_is_within_its_bound(name: str, n: int, kappa: float) -> None:
     assert slope(errors[errors > 1e-24], 5) < math.log(1 - 1 / root)
 
 
+@pytest.mark.long(unless=["ring-8-True"])
 @pytest.mark.parametrize("multi", [False, True])
 @pytest.mark.parametrize(("name", "n"), [("ring", 8), ("star", 7), ("complete", 6)])
 def test_adom_is_within_its_bound(name: str, n: int, multi: bool) -> None:
@@ -79,6 +80,7 @@ def test_adom_is_within_its_bound(name: str, n: int, multi: bool) -> None:
     assert slope(errors[errors > 1e-24], 100) < bound
 
 
+@pytest.mark.long(unless=["ring-8"])
 @pytest.mark.parametrize(("name", "n"), [("ring", 8), ("star", 8), ("complete", 6)])
 def test_continuized_is_within_its_bound(name: str, n: int) -> None:
     case = problem(quadratic(n), name)

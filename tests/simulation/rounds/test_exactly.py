@@ -47,6 +47,7 @@ def close(found: Tensor, wanted: Tensor, within: float = 1e-10) -> None:
     torch.testing.assert_close(found, wanted, atol=within, rtol=0)
 
 
+@pytest.mark.long(unless=["False"])
 @pytest.mark.parametrize("adapt_first", [False, True])
 def test_dpsgd_converges_to_the_fixed_point_of_its_map(adapt_first: bool) -> None:
     """x = Wx − ηg(x), or x = W(x − ηg(x)), is one linear system for all workers."""
@@ -87,6 +88,7 @@ ALIKE: list[Method] = [
 ]
 
 
+@pytest.mark.long(unless=["own starts-local_sgd"])
 @pytest.mark.parametrize("method", ALIKE, ids=lambda method: method.name)
 @pytest.mark.parametrize("start", [None, scattered(6, 4)], ids=["common start", "own starts"])
 def test_methods_reach_the_optimum_if_all_f_are_equal(method: Method, start: Tensor | None) -> None:

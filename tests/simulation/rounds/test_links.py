@@ -104,6 +104,7 @@ def test_differences_are_compressed_after_one_exact_exchange(codec: str, size: f
     assert last["bytes"] == 2 * (8 * SIZE + (STEPS - 1) * size)
 
 
+@pytest.mark.long(unless=["exact"])
 @pytest.mark.parametrize("codec", codecs.CODECS)
 def test_mixing_keeps_the_mean_and_converges_with_any_codec(codec: str) -> None:
     case = with_codec(problem(flat(6, 40), lr=0.1, start=scattered(6, 40)), codec)
