@@ -130,7 +130,7 @@ class Digits(Classification):
     adjust: Amount = 0.0
     seed: int = 0
     sharding: Literal["dirichlet", "uniform", "all"] = "dirichlet"
-    least_step_s: Amount = 0.008
+    least_step_s: Amount = 0.015
 
     name: ClassVar[str] = "digits"
 
