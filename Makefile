@@ -49,7 +49,7 @@ demo:
 	@$(call timed,run,$(BIN)/python examples/demo.py)
 
 # Real runs wait for much of their time, so there are more processes than cores.
-JOBS ?= $(shell $(PYTHON) -c 'import os; print(min(8, 2 * os.cpu_count()))')
+JOBS ?= $(shell $(PYTHON) -c 'import os; print(min(8, 1 + os.cpu_count()))')
 PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder
 CORE := dynamics machine merge schedule transport \
 	$(patsubst %,real/test_%.py,attached faults training) \

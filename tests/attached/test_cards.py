@@ -101,6 +101,7 @@ def test_a_card_with_room_for_only_the_smallest_part_measures_a_summed_loss(
     assert "decent assumes" not in project.run.log(0) + project.run.log(1)
 
 
+@pytest.mark.long
 def test_a_small_fast_card_takes_as_much_as_its_memory_allows(project: Project) -> None:
     fast, _ = train(project, "room=48,64 tells_memory=1 sample_s=0.002,0.006 epochs=5")
     assert 40 <= max(sizes(fast)) <= 48
@@ -119,7 +120,7 @@ def test_a_later_lack_of_memory_lowers_the_part(project: Project) -> None:
     assert sizes(small)[-1] == 16
 
 
-@pytest.mark.long(unless=["room=64,20 batch=256"])
+@pytest.mark.long
 @pytest.mark.parametrize(
     "arguments",
     [

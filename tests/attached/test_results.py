@@ -169,6 +169,7 @@ def test_a_resumed_script_keeps_each_row_of_its_logs(project: Project) -> None:
     assert [process.read_text()] != earlier
 
 
+@pytest.mark.long
 def test_logs_survive_a_resumed_script_that_fails_before_its_first_step(project: Project) -> None:
     failing = changed(LOGGING, "def log(", "if os.path.exists('fail'):\n    os._exit(1)\ndef log(")
     both = Comparison(project, press_ctrl_c_at(37) + failing)

@@ -119,6 +119,17 @@ for name in ("old.db", "data/a.db", "prepared.db"):
     assert run(tmp_path, script) == ["2", "1"] * 3
 
 
+@pytest.mark.long(
+    unless=[
+        "cp a.py out",
+        "cp -r src out/code",
+        "cp -r src/. out",
+        "cat a.py own > 'out/b c' && mv own out",
+        "tar cf out/code.tar own && tar xf out/code.tar -C out",
+        "ls data",
+        "cp download out",
+    ]
+)
 @pytest.mark.skipif(WINDOWS, reason="the commands are those of sh")
 @pytest.mark.parametrize(
     "line",

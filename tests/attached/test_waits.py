@@ -54,7 +54,7 @@ def test_a_meeting_gives_up_a_peer_that_stalls_near_the_end_of_an_epoch(project:
     assert STALLED.format(worker=1) in run.summary["notices"]
 
 
-@pytest.mark.long(unless=["14-the updates of worker 0 at step 15"])
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("number", "awaited"), [(14, "the updates of worker 0 at step 15"), (17, "worker 0 to reach")]
 )

@@ -73,6 +73,16 @@ def test_a_worker_that_ended_without_a_fault(tmp_path: Path) -> None:
     assert "worker 2 survived, but its ledger is incomplete" in text
 
 
+@pytest.mark.long(
+    unless=[
+        "kinds0-ends0-True",
+        "kinds1-ends1-True",
+        "kinds2-ends2-True",
+        "kinds3-ends3-True",
+        "kinds4-ends4-False",
+        "kinds5-ends5-False",
+    ]
+)
 @pytest.mark.parametrize(
     ("kinds", "ends", "explained"),
     [
@@ -96,6 +106,7 @@ def test_each_end_of_a_worker_needs_a_fault_that_explains_it(
     assert found["ok"] == explained, found["findings"]
 
 
+@pytest.mark.long(unless=["2.11-not within 5 %", "nan-is nan", "None-unknown"])
 @pytest.mark.parametrize(
     ("loss", "finding"),
     [

@@ -92,6 +92,17 @@ def test_without_a_code_the_local_network_is_searched(run: Mock, words: list[str
 NO_BFLOAT16 = "torch.cuda.is_bf16_supported.return_value = False"
 
 
+@pytest.mark.long(
+    unless=[
+        "--- --bf16--2",
+        "--n 1--1",
+        "---set runtime.gpus_per_worker=2--1",
+        "torch.version.cuda = torch.version.hip = None--built without CUDA-1",
+        "torch.cuda.init.side_effect = RuntimeError('old driver')--(old driver)-1",
+        "torch.cuda.is_bf16_supported.return_value = False--- --bf16-may use bfloat16-2",
+        "torch.cuda.is_bf16_supported.return_value = False--- --bf16 false--2",
+    ]
+)
 @pytest.mark.parametrize(
     ("change", "words", "warning", "workers"),
     [

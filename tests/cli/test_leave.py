@@ -12,10 +12,9 @@ import pytest
 
 from cli.conftest import decent
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.long]
 
 
-@pytest.mark.long
 def test_a_worker_leaves_and_the_others_are_merged(tmp_path: Path) -> None:
     run = tmp_path / "run"
     task = 'task={name = "decent.dev.chaos.task:PacedTask", step_s = 0.05}'

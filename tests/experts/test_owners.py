@@ -343,7 +343,7 @@ def test_an_interrupted_combine_leaves_the_old_ensemble_or_the_new_one(saved: Sa
     assert found == sorted(found)
 
 
-@pytest.mark.long(unless=["ddpm", "sd3", "flux"])
+@pytest.mark.long(unless=["sd3", "flux"])
 @pytest.mark.filterwarnings("ignore:Already found")
 @pytest.mark.parametrize("kind", KINDS)
 def test_in_one_batch_each_row_gets_what_peft_computes_for_its_adapter(

@@ -65,6 +65,7 @@ def test_bad_input_exits_with_2(folder: Path, tmp_path: Path) -> None:
     assert run("evaluate", str(folder))[0] == 2
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_an_interrupted_training_keeps_its_checkpoint(folder: Path) -> None:
     path = folder / "settings.toml"

@@ -177,7 +177,7 @@ def save_model(folder: Path, base: Path, kind: str, **sizes: Any) -> Path:
 HEADS = {"num_attention_heads": 2, "num_key_value_heads": 2, "intermediate_size": 32}
 
 
-@pytest.mark.long(unless=["qwen2-sizes0-True", "bloom-sizes3-False"])
+@pytest.mark.long(unless=["bloom-sizes3-False"])
 @pytest.mark.parametrize(
     ("kind", "sizes", "packs"),
     [

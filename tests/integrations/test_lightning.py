@@ -174,6 +174,7 @@ for averaging in callbacks.WeightAveraging(), callbacks.StochasticWeightAveragin
 """
 
 
+@pytest.mark.long
 def test_averaged_weights_are_merged(job: Job) -> None:
     """The module and a later checkpoint of Lightning have the merged model, at every worker."""
     assert job.run(config(2), AVERAGES)["faults"] == []

@@ -95,6 +95,7 @@ def test_the_adapter_is_the_mean_of_what_the_workers_have_learnt(
     assert json.loads((run / "adapter_config.json").read_text())["r"] == 4
 
 
+@pytest.mark.long
 def test_a_base_that_has_no_name_is_in_the_merged_model(tmp_path: Path, base: Path) -> None:
     result = train(tmp_path, base, loaded=False)
     assert result.merged is not None

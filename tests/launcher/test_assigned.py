@@ -156,6 +156,7 @@ def test_a_machine_comes_later_and_returns_to_its_folder(
     check_outcome(averaging, first.result())
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_a_run_without_checkpoints_starts_over(tmp_path: Path, place: RendezvousAddress) -> None:
     machines = Machines(tmp_path, place, 40, workers=2)

@@ -101,6 +101,7 @@ def test_a_port_is_open_while_it_is_needed(three: Homes, tmp_path: Path, protoco
     until(lambda: not three.mapped_ports(1), "the lease has ended")
 
 
+@pytest.mark.long(unless=["False"])
 @pytest.mark.parametrize("friend_is_nearby", [True, False])
 def test_no_port_is_asked_for_if_the_friend_is_nearby(
     three: Homes, tmp_path: Path, friend_is_nearby: bool

@@ -135,6 +135,7 @@ def test_a_second_training_divides_the_loader_again(job: Job) -> None:
     assert uses(job, 2) == dict.fromkeys(range(301), 6)
 
 
+@pytest.mark.long
 def test_workers_with_other_data_read_all_of_their_own(job: Job) -> None:
     summary_of(job, job.run(config(2), EPOCHS, ["[0.01, 0.01]", '{"private": 1}']))
     assert {*uses(job, 2)} == {*range(301), *range(1000, 1301)}

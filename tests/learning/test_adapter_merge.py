@@ -132,6 +132,7 @@ def test_an_adapter_of_full_rank_has_the_mean_change(
         assert_equal(load_adapter(peft, Path(name, "out")), mean_state(states, weights))
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:The following .*_pattern keys did not match")
 @settings(max_examples=15)
 @given(FOUR_ADAPTERS, st.none() | st.integers(1, 6))

@@ -135,7 +135,7 @@ def compare(task: Any, rounds: int = 9, tolerance: float = 1e-12) -> BatchedTask
 KINDS = [(), ("norm",), ("frozen",), ("listed", "norm")]
 
 
-@pytest.mark.long(unless=["layers0-100", "layers1-100", "layers2-100", "layers3-100"])
+@pytest.mark.long(unless=["layers1-100", "layers2-100", "layers3-100"])
 @pytest.mark.parametrize(
     ("layers", "often"),
     [*((kind, 100) for kind in KINDS), (("norm", "frozen"), 2), (("alone",), 1)],

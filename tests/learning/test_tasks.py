@@ -102,7 +102,7 @@ def test_the_list_shows_options_and_state() -> None:
     entries = {entry.name: entry for entry in tasks.built_in_tasks()}
     assert set(entries) == set(tasks.BUILT_IN)
     options = {"alpha": 0.1, "hidden": 128, "lr": 0.1, "adjust": 0.0, "seed": 0}
-    assert entries["digits"].options == options | {"sharding": "dirichlet"}
+    assert entries["digits"].options == options | {"sharding": "dirichlet", "least_step_s": 0.015}
     assert entries["digits"].status == "ready"
     assert all(entry.description for entry in entries.values())
 

@@ -89,6 +89,7 @@ def watch(command: str, folder: Path) -> tuple[str, str]:
         return meanwhile, terminal.wait_for(r"exit \d").string
 
 
+@pytest.mark.long
 def test_lines_and_bars_are_those_of_the_script_alone(tmp_path: Path) -> None:
     _, alone = watch("python", tmp_path / "alone")
     meanwhile, together = watch("decent launch -n 2", tmp_path / "together")

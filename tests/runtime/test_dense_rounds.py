@@ -27,9 +27,7 @@ from decent.worker.costs import run_here
 SIZES = 100_001, 7, 99_000
 
 
-@pytest.mark.long(
-    unless=["two-8.0", "one-2.5", "one-8.0", "one, compiled-2.5", "one, compiled-8.0"]
-)
+@pytest.mark.long(unless=["one-8.0"])
 @pytest.mark.parametrize("bits", [ONE_BIT, TWO_BITS])
 @pytest.mark.parametrize("passes", ["two", "one", "one, compiled"])
 def test_both_models_approach_the_mean_of_their_steps(

@@ -208,9 +208,15 @@ def test_a_process_group_inside_of_a_run_is_refused(
         world.check_group(World(n=2, folder=tmp_path))
 
 
+def pose_as_new_worker(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(os, "environ", {})
+    patch.setattr(sys, "meta_path", [])
+    for library in environment.LIBRARIES:
+        patch.delitem(sys.modules, library, raising=False)
+
+
 def test_local_ranks_are_those_of_the_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(os, "environ", {})
-    monkeypatch.setattr(sys, "meta_path", [])
+    pose_as_new_worker(monkeypatch)
     environment.set_environment(World(me=3, n=5, here=(2, 3)))
     local = {name: value for name, value in os.environ.items() if "LOCAL" in name}
     assert local == {"LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2"}
@@ -220,8 +226,7 @@ def test_the_environment_is_as_under_torchrun(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Until Accelerate is imported, which would create a process group."""
-    monkeypatch.setattr(os, "environ", {})
-    monkeypatch.setattr(sys, "meta_path", [])
+    pose_as_new_worker(monkeypatch)
     environment.set_environment(
         World(me=1, n=3, folder=tmp_path, config=load(None, ["runtime.ranks=false"]))
     )

@@ -159,7 +159,7 @@ def has_ended(pid: int) -> bool:
         return True
 
 
-@pytest.mark.long(unless=["2"])
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_a_sweep_continues_after_a_signal(file: Path, number: int) -> None:
     edit(file, "1.0, 2.0, 3.0, 10.0", "1.0, 2.0")

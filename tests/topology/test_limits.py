@@ -151,7 +151,7 @@ def write(topology: Topology, path: Path) -> None:
     path.write_text("\n".join(lines), "utf-8")
 
 
-@pytest.mark.long(unless=[".graphml", ".json", ".adjlist"])
+@pytest.mark.long(unless=[".json"])
 @pytest.mark.parametrize("suffix", [*files.FORMS, ".csv", ".adjlist"])
 def test_reading_makes_as_many_calls_per_edge_in_a_large_file(suffix: str, tmp_path: Path) -> None:
     def calls(n: int) -> int:

@@ -137,9 +137,6 @@ def both_agree(topology: Topology) -> None:
     unless=[
         "ring-999-options0-False",
         "star-400-options2-False",
-        "grid-720-options3-False",
-        "watts_strogatz-600-options5-False",
-        "torus-400-options6-True",
         "exponential-300-options7-True",
         "erdos_renyi-300-options9-True",
     ]

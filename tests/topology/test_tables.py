@@ -97,6 +97,7 @@ def read(folder: Path, text: str, name: str = "graph.csv") -> Topology:
     return load(folder / name)
 
 
+@pytest.mark.long(unless=["weighted.txt", "matrix-utf-16.txt", "savetxt.csv", "bare-upper.csv"])
 @pytest.mark.parametrize("name", NAMED | UNNAMED)
 def test_files_of_other_programs_give_the_graph_of_networkx(tmp_path: Path, name: str) -> None:
     path = tmp_path / name

@@ -285,7 +285,7 @@ def test_the_sides_of_a_split_network_are_averaged_when_it_heals(side: list[int]
     assert c.merges[0].among == (0, 1, 2, 3)
 
 
-@pytest.mark.long(unless=["sleep-2"])
+@pytest.mark.long
 @pytest.mark.parametrize("n", [2, 3])
 @pytest.mark.parametrize("fault", ["sleep", "cut"])
 def test_a_break_of_minutes_costs_no_whole_model(n: int, fault: str) -> None:
@@ -356,6 +356,7 @@ class Lumps(ModelCopyLag):
         return self._withheld.start - 1 if done in self._withheld else done
 
 
+@pytest.mark.long
 @examples(15)
 @given(n=st.integers(2, 3), first=st.integers(1, 20), count=st.integers(1, 90))
 def test_steps_that_arrive_all_at_once_are_not_taken_for_a_huge_one(

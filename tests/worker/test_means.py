@@ -133,7 +133,7 @@ def walk_to_the_merge(
     return sum(sent.values()) / len(sent) / 512, float(error)
 
 
-@pytest.mark.long(unless=["options1", "options4"])
+@pytest.mark.long(unless=["options1"])
 @pytest.mark.parametrize(
     "options",
     [

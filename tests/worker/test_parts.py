@@ -112,18 +112,7 @@ def test_late_reports_make_nobody_wait() -> None:
     assert run.missed == 0
 
 
-@pytest.mark.long(
-    unless=[
-        "own0-0.08",
-        "own0-0.4",
-        "own1-0.02",
-        "own1-0.08",
-        "own1-0.4",
-        "own2-0.02",
-        "own2-0.08",
-        "own2-0.4",
-    ]
-)
+@pytest.mark.long(unless=["own0-0.4", "own1-0.02", "own1-0.4", "own2-0.02", "own2-0.08"])
 @pytest.mark.parametrize("noise", [0.02, 0.08, 0.4])
 @pytest.mark.parametrize("own", [Machine(0.3), Machine(0.3, 0.5, 3), Machine(0.3, slowdown=2)])
 def test_the_speedup_is_true_or_not_reported(own: Machine, noise: float) -> None:

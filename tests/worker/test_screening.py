@@ -207,13 +207,10 @@ def test_clip_limits_a_change_that_no_other_worker_shows_to_be_wrong() -> None:
     unless=[
         "0.0001--50.0-steps_s0",
         "0.0001--50.0-steps_s1",
-        "0.0001--50.0-steps_s2",
-        "0.0001--50.0-steps_s3",
         "0.0001-0.5-steps_s0",
         "0.0001-0.5-steps_s1",
         "0.0-0.5-steps_s0",
         "0.0-0.5-steps_s1",
-        "0.0-0.5-steps_s3",
     ]
 )
 @pytest.mark.parametrize("steps_s", [(1, 1), (1, 1.6), (1, 2, 3), (1, 1, 2, 2)])

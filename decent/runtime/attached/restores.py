@@ -36,7 +36,10 @@ LATE_STEPS_IN_PASS = 64
 
 
 class RestoreDetector:
-    """Tells restores from a script's other writes to its weights: they are large and rare."""
+    """Tells restores from a script's other writes to its weights: they are large and rare.
+
+    Each may cost a download of the model, so there are fewer than √steps of them.
+    """
 
     def __init__(self) -> None:
         self._count = 0

@@ -87,7 +87,7 @@ def compare(
     assert_allclose(engine.state(until), expected, rtol=0, atol=1e-11 * scale)
 
 
-@pytest.mark.long(unless=["method0-jittery", "method0-poisson"])
+@pytest.mark.long(unless=["method0-jittery"])
 @pytest.mark.parametrize("pace", PACES)
 @pytest.mark.parametrize("method", [Gossip(0.1), Acid(0.1), Dadao(0.5, 4.0)])
 def test_every_method_and_pace(method: Dynamics, pace: str) -> None:

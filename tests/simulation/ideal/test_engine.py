@@ -76,7 +76,7 @@ def finished(
     return engine.state(until).numpy()
 
 
-@pytest.mark.long(unless=["True-3-gossip", "True-3-a2cid2", "False-3-gossip", "False-80-gossip"])
+@pytest.mark.long(unless=["True-3-gossip"])
 @each_method
 @pytest.mark.parametrize("size", [3, 80])
 @pytest.mark.parametrize("patient", [True, False])

@@ -197,17 +197,7 @@ def test_another_runs_checkpoint_is_refused() -> None:
         simulate(config, Path("part"), resume=True)
 
 
-@pytest.mark.long(
-    unless=[
-        "dadao, replicas",
-        "momentum",
-        "star",
-        "window",
-        "dropout, norm",
-        "one by one",
-        "consensus",
-    ]
-)
+@pytest.mark.long(unless=["momentum", "star", "consensus"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_curves_include_start_and_end(kind: str) -> None:
     config = described(*KINDS[kind])

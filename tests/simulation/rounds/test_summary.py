@@ -43,6 +43,7 @@ def test_a_round_based_method_is_named(
     assert topology["models_per_step"] == sent
 
 
+@pytest.mark.long(unless=["local_sgd"])
 @pytest.mark.parametrize("method", METHODS)
 def test_each_method_uses_the_graph_that_it_names(tmp_path: Path, method: str) -> None:
     def result(name: str, words: str) -> Any:
