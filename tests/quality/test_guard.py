@@ -52,7 +52,7 @@ FAULTS: dict[str, tuple[str, object, str, Any]] = {
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("cell", CELLS)
-@pytest.mark.long(unless=["images, divided and late", "slow private partner", "mild skew"])
+@pytest.mark.long(unless=["images, divided and late", "mild skew"])
 def test_a_cell_reaches_its_loss(cell: str) -> None:
     assert check(cell).ok
 

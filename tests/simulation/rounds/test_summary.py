@@ -80,7 +80,7 @@ def test_a_method_of_ones_own_declares_its_unused_keys(tmp_path: Path) -> None:
         "from decent.simulation.rounds.steps import LocalSGD\n"
         "class Own(LocalSGD): unused_keys = ['topology.*']"
     )
-    summary = simulate(tmp_path, f"method={file}:Own topology=star")
+    summary = simulate(tmp_path, f"method={file}:Own method.period=2 topology=star")
     assert summary["notices"] == [f"{NOTICE}topology.name"]
 
 
