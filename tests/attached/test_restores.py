@@ -6,6 +6,7 @@ import pytest
 from real.runs import Project
 
 from attached.compare import Comparison
+from attached.test_loops import changed, press_ctrl_c_at
 from decent.runtime.attached.restores import RestoreDetector
 
 START = """
@@ -71,6 +72,16 @@ def test_the_script_ends_as_alone(
     run = both.check_same_job(workers, f"averaging={averaging}")
     assert {sample for batch in both.together.noted("epoch 1") for sample in batch} == {*range(120)}
     run.audit()
+
+
+@pytest.mark.real
+def test_a_resumed_script_does_not_restore_over_its_checkpoint(project: Project) -> None:
+    habit = HABITS["a range test"].replace(" + toy.ME % 2", "")
+    learns_early = changed(TRAIN, "(batch)", "(batch, 0.2 * (epoch < 2))", "range(3)", "range(8)")
+    both = Comparison(project, press_ctrl_c_at(28) + START + habit + learns_early)
+    both.run_alone()
+    both.stop_and_resume(2)
+    both.check_loss()
 
 
 @pytest.mark.parametrize(

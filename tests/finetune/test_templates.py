@@ -87,6 +87,18 @@ def test_a_text_begins_and_ends_with_one_special_token(text: str, added: str) ->
     assert tokenizer.decode(tokens.ids) == "<s>ab</s>"
 
 
+def test_a_conversation_has_only_the_special_tokens_of_its_template() -> None:
+    tokenizer = tokenizer_with(NAMES[0])
+    adding = processors.TemplateProcessing(
+        "<s> $A", special_tokens=[("<s>", tokenizer.bos_token_id)]
+    )
+    tokenizer.backend_tokenizer.post_processor = adding
+    row = ROWS["two turns"]
+    tokens, _ = tokens_of(row, tokenizer)
+    theirs = tokenizer.apply_chat_template(row["messages"], return_dict=True)
+    assert tokens.ids.tolist() == theirs["input_ids"]
+
+
 def tokens_of(row: dict[str, Any], tokenizer: Any) -> tuple[Tokens | None, Counter[str]]:
     problems: Counter[str] = Counter()
     found = [tokens for _, tokens in tokenize(samples_in_row(row), tokenizer, problems)]
