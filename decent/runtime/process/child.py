@@ -187,7 +187,7 @@ def _local_steps(
             trainer.skip(gossip.steps)  # not 0 if it has taken over a neighbour's model
         curve = CurveRecorder(trainer, config, steps, gossip.sent_bytes, gossip.exchanges)
         curve.begin(gossip.steps, gossip.own_steps)
-        timer = StepTimer(trainer.task, gossip.steps)
+        timer = StepTimer(trainer.task, gossip.steps, steps)
         for step in gossip.range():
             trainer.steps = step
             loss = trainer.step()

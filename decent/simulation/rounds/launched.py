@@ -109,7 +109,7 @@ def _run_rounds(
     )
     # A method that draws its graphs from torch's generator gets the same ones in all processes.
     torch.default_generator.manual_seed(torch_seed(config.seed, "rounds"))
-    timer = StepTimer(trainer.task, 0)
+    timer = StepTimer(trainer.task, 0, config.steps)
     for number, latest in enumerate(rounds_to_record(method, problem, config.steps)):
         load_vector(trainer.model, latest.points[0].numpy(force=True))
         if not number:
