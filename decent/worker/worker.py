@@ -20,42 +20,30 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from functools import partial
 
-from decent.dynamics import Dynamics, check_continuous, system_on, with_schedule
-from decent.schedule import EVERYONE, Agenda, Continuous, Never, Schedule, View, takes_means
+from decent.dynamics import Dynamics, system_on, with_schedule
+from decent.schedule import Agenda, Continuous, Never, Schedule, View
 from decent.topology import Topology
 from decent.worker.checkpoint import CheckpointCoordinator, CheckpointedComponent, Tree
-from decent.worker.codecs import Sign
 from decent.worker.context import Context
-from decent.worker.continuous.means import ContinuousMeans
-from decent.worker.continuous.shares import relative_weight
 from decent.worker.deferred import DeferredWork
-from decent.worker.gossip.exchanges import EdgeGossip
-from decent.worker.gossip.rounding import EdgeEncoding
-from decent.worker.means.encoding import Encoding
-from decent.worker.means.intervals import PeriodicAveraging
-from decent.worker.means.meetings import MEETINGS, Meetings
-from decent.worker.means.merges import FinalAllReduces
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.means.reductions import FIRST_MEAN
-from decent.worker.means.uncalled_means import UncalledMeans
 from decent.worker.memos import Memos
+from decent.worker.methods import make_method
+from decent.worker.methods.base import WorkerParts
 from decent.worker.pace import AdaptiveMomentum, RateMeter, check_system
-from decent.worker.pairs.exchanges import Exchanges
 from decent.worker.pairs.mixing import ChunkMixer
 from decent.worker.parcels import Parcels
 from decent.worker.peers.departure import LEFT, Departure
-from decent.worker.peers.download import ParameterDownload, send_parameters
 from decent.worker.peers.membership import Membership
 from decent.worker.peers.peer import Peer, Peers
 from decent.worker.progress import ProgressTracker
 from decent.worker.setup import Driver, RunSettings
-from decent.worker.slots import SLICE, Array, Slots
+from decent.worker.slots import Array, Slots
 from decent.worker.wire import messages as m
 
 USES_STATE = m.ChunkRequest, m.Reply, m.Decline, m.Mix, m.Show, m.Shown
 """messages that cannot be handled while the optimizer uses the state"""
-LEAST_WEIGHT = 1e-9
-"""of a worker without a part of the batch, so that a mean of only such workers is defined"""
 
 
 class Worker:
@@ -83,8 +71,6 @@ class Worker:
         self.dynamics = dynamics
         self.steps = settings.steps
         self.ledger = driver.ledger
-        self.download: ParameterDownload | None = None
-        self._expects_restored = False
         self.deferred = DeferredWork(driver.guard)
         self.context = context = Context(
             me,
@@ -120,58 +106,27 @@ class Worker:
         }
         self.peers = Peers({peer: Peer(peer, 0.0) for peer in rates})
         self.run_progress = ProgressTracker(clock, self.peers, settings.steps)
-        self._has_means = takes_means(schedule)
         mixer = ChunkMixer(context, slots, meter, codec)
-        self.exchanges: Exchanges | EdgeGossip = Exchanges(context, mixer, self.peers)
-        encoding = Encoding()
-        if isinstance(codec, Sign):
-            self.exchanges = EdgeGossip(context, mixer, self.peers, self._weight, self._is_resting)
-            encoding = EdgeEncoding(gossip=self.exchanges)
-        self.means: PeriodicAveraging | ContinuousMeans
-        tree_neighbours: dict[int, Peer] = {}
-        if isinstance(schedule, Continuous):
-            check_continuous(topology, dynamics)
-            self.identity["schedule"] = "continuous"
-            self.means = ContinuousMeans(
+        self.method = make_method(
+            WorkerParts(
                 context,
-                slots,
+                topology,
+                dynamics,
+                schedule,
+                settings,
+                mixer,
                 self.peers,
                 self.run_progress,
                 self._continue_at,
-                settings.lr_power,
-                settings.first_step,
             )
-            self.means.replica.drift.is_wanted = schedule.correct_drift
-        else:
-            kind = PeriodicAveraging if context.limits.calls_to_means else UncalledMeans
-            self.means = kind(context, topology, self.peers, slots.freeze, codec=codec, slots=slots)
-            self.means.batch_share = lambda: self.run_progress.batch_share
-            tree_neighbours = self.means.tree_neighbours
-            if takes_means(schedule) and context.limits.screens:
-                self.means.begin_reporting()
-        self.meetings = Meetings(
-            context,
-            topology,
-            self.peers,
-            lambda: None,
-            tree_neighbours=tree_neighbours,
-            parameters=slots.array[0],
-            progress=self.run_progress,
-            weight=self._weight,
-            encoding=encoding,
         )
-        self.reductions = FinalAllReduces(
-            context,
-            topology,
-            self.peers,
-            slots.settle_momentum if settings.merges_at_rest else slots.freeze,
-            means=self.means,
-            meetings=self.meetings,
-            prepare=self._prepare_merge,
-            tree_neighbours=tree_neighbours,
-        )
+        self.identity |= self.method.identity
+        self.exchanges = self.method.exchanges
+        self.means = self.method.means
+        self.meetings = self.method.meetings
+        self.reductions = self.method.reductions
         self.membership = Membership(
-            context, self.identity, self.exchanges, self.reductions, self.run_progress
+            context, self.identity, self.peers, self.method, self.reductions, self.run_progress
         )
         self.departure = Departure(context, self.exchanges)
         self.parcels = Parcels(context, self.peers, slots.array[0])
@@ -235,20 +190,12 @@ class Worker:
     @property
     def joining(self) -> bool:
         """True while this worker has no parameters, and reads those of a peer."""
-        if isinstance(self.means, ContinuousMeans):
-            return not self.means.recovery.has_parameters
-        return self.download is not None
+        return self.method.is_joining
 
     @property
     def next_use(self) -> float:
         """The time, in local steps, at which communication next needs the parameters."""
-        if self.finished:
-            return math.inf
-        if isinstance(self.means, ContinuousMeans):
-            return max(self.means.sender.next_step, self.context.clock.steps + 1)
-        if isinstance(self.exchanges, EdgeGossip) and self.exchanges.has_work:
-            return self.context.clock.steps + 1
-        return self.agenda.next_time
+        return math.inf if self.finished else self.method.next_use(self.agenda.next_time)
 
     @property
     def progress(self) -> float | None:
@@ -261,21 +208,11 @@ class Worker:
 
         It is minus that step if this worker was left out of its meeting.
         """
-        if isinstance(self.means, ContinuousMeans):
-            return self.means.synchronised_step
-        if self.meetings.has_failed:
-            return -self.run_progress.step
-        return 0 if self.meetings.result is None else self.run_progress.step
+        return self.method.synchronised_step
 
     def common_pieces(self) -> Iterator[tuple[int, Array]]:
         """Yield each piece of the workers' common model with its start."""
-        if isinstance(self.means, ContinuousMeans):
-            yield from self.means.common_pieces()
-            return
-        result = self.meetings.result
-        vector = self.slots.array[0] if result is None else result
-        for start in range(0, vector.size, SLICE):
-            yield start, vector[start : start + SLICE]
+        return self.method.common_pieces()
 
     def write_common_model(self, memory: Array) -> None:
         """Put the workers' common model into `memory`, where it stays. It is not spare any more."""
@@ -286,25 +223,6 @@ class Worker:
         for start, values in self.common_pieces():
             memory[start : start + values.size] = values
 
-    def _weight_factor(self) -> float:
-        """Return how much this worker's model counts for its speed, or its part of the batch."""
-        factor = self.run_progress.batch_share if self._has_means else 1.0
-        if isinstance(self.exchanges, EdgeGossip):
-            factor = relative_weight(self.run_progress, self.context.limits.weighs_by_speed)
-        return max(LEAST_WEIGHT, factor)
-
-    def _weight(self) -> float:
-        """Return the weight of this worker's model in an exchange of gossip, or in a meeting."""
-        changes = self.means.changes if isinstance(self.means, PeriodicAveraging) else None
-        if self.joining or (changes is not None and changes.was_rejected):
-            return 0.0
-        return self.means.weight * self._weight_factor()
-
-    def _is_resting(self) -> bool:
-        """Return whether this worker opens no exchange of gossip now."""
-        has_ended = self.finished and not self.context.is_leaving
-        return has_ended or self.joining or self._expects_restored or self.meetings.is_open
-
     # events
 
     def start(self, now_s: float) -> None:
@@ -313,20 +231,14 @@ class Worker:
             peer.begin(now_s)
         self.context.clock.advance(self.context.clock.steps, now_s)
         self.run_progress.start_step_timing(now_s)
-        if isinstance(self.means, ContinuousMeans):
-            self.means.start()
-        elif isinstance(self.exchanges, EdgeGossip) and not self.joining:
-            self.exchanges.begin()
+        self.method.start()
         self.poll(now_s)
 
     def on_ready(self) -> None:
         """Exclude the first training step from the speed measurements, because it may include a
         long wait for other machines."""
-        if not self.context.limits.waits_before_training:
-            return
-        self.run_progress.skip_step_timing()
-        if isinstance(self.means, ContinuousMeans):
-            self.context.clock.skip_step_timing()
+        if self.context.limits.waits_before_training:
+            self.method.on_ready()
 
     def measured_step(self) -> AbstractContextManager[object]:
         """Return a context for a local step in this process, so that the ledger measures it."""
@@ -354,7 +266,7 @@ class Worker:
             self._handle_when_free(packet)
         self.membership.poll()
         self._start_due_communication()
-        self.exchanges.poll()
+        self.method.poll()
         self.parcels.poll()
         self.departure.poll()
         self.reductions.poll(bool(self.exchanges.open))
@@ -362,13 +274,12 @@ class Worker:
     def wake_s(self) -> float:
         """Return the time when `poll` has to be called next, if no other event comes before."""
         clock = self.context.clock
-        idle = self.finished or self.download is not None
+        idle = self.finished or self.joining
         return min(
             math.inf if idle else clock.when(self.agenda.next_time),
             self.reductions.next_s(bool(self.exchanges.open)),
-            math.inf if self.download is None else self.download.next_s(),
             self.deferred.next_s(),
-            self.exchanges.next_s(),
+            self.method.next_s(),
             self.parcels.next_s(),
             self.departure.next_s(),
             self.membership.beat_at_s,
@@ -416,13 +327,7 @@ class Worker:
     def _handle_when_free(self, packet: m.Packet) -> None:
         """Handle a packet now, or when the optimizer does not use the state any more."""
         if isinstance(packet.message, m.ReduceMessage):
-            if packet.message.round in MEETINGS:
-                if isinstance(self.means, PeriodicAveraging) and not self.reductions.started:
-                    self.meetings.receive(packet.message, packet.payload)
-            elif packet.message.round < FIRST_MEAN:
-                self.reductions.receive(packet.message, packet.payload)
-            elif isinstance(self.means, PeriodicAveraging):
-                self.means.receive(packet.message, packet.payload)
+            self.method.receive_from_tree(packet.message, packet.payload)
         elif isinstance(packet.message, USES_STATE):
             action = partial(self._handle_packet, packet)
             self.deferred.run_or_drop(packet.key, action, self.context.now_s)
@@ -438,9 +343,7 @@ class Worker:
 
     def _dispatch(self, peer: Peer, packet: m.Packet) -> None:
         message = packet.message
-        if isinstance(message, m.ExchangeMessage):
-            self.exchanges.receive(peer, packet, self._reason_to_decline())
-        elif isinstance(message, m.Beat):
+        if isinstance(message, m.Beat):
             self.membership.on_heartbeat(peer, message)
         elif isinstance(message, m.ParcelMessage):
             self.parcels.receive(packet)
@@ -450,36 +353,18 @@ class Worker:
                 self.memos.receive(message, packet.payload.tobytes())
         elif isinstance(message, m.Gone):
             self.membership.on_end(peer.id, message.reason)
-        elif isinstance(self.means, ContinuousMeans):
-            if isinstance(message, m.ContinuousMessage):
-                self.means.receive(message, packet.payload)
-        elif isinstance(message, m.Show) and self.download is None:
-            send_parameters(self.context, self.slots, message, self.means.values_for_joining_peer)
-        elif isinstance(message, m.Shown) and self.download is not None:
-            assert packet.payload is not None
-            self.download.receive(message, packet.payload)
-
-    def _reason_to_decline(self) -> str:
-        """Return why this worker takes part in no exchange now, or an empty text."""
-        if self.reductions.started:
-            return "merging"
-        return "joining" if self.joining or self._expects_restored else ""
+        else:
+            self.method.receive(peer, packet)
 
     # contacts and momentum
 
     def _start_due_communication(self) -> None:
         """Start the pairwise exchanges and averaging rounds that are due."""
-        if self.download is not None:
-            self.download.poll()
-        if self.finished or self.download is not None:
+        if self.finished or self.joining:
             return
         for peer in self.agenda.due(self.context.time, self.progress, self.peers.suspended):
-            if self.meetings.is_open:
-                continue
-            if peer != EVERYONE:
-                self.exchanges.start(self.peers[peer])
-            elif isinstance(self.means, PeriodicAveraging):
-                self.means.request()
+            if not self.meetings.is_open:
+                self.method.contact(peer)
 
     def refresh(self, now_s: float) -> None:
         """Apply the pending momentum updates to all chunks, before a gradient is computed. Raise
@@ -494,19 +379,15 @@ class Worker:
 
     def expect_restored(self) -> None:
         """Stop gossiping until `load_restored`, so that no peer mixes with the old parameters."""
-        self._expects_restored = True
+        self.method.expects_restored = True
         self.means.expect_restored()
 
     def load_restored(self, vector: Array) -> None:
         """Go on from the parameters `vector`, and forget what was under way. Hold the lock."""
-        self._expects_restored = False
         self.slots.replace(
             self.dynamics.initial(vector), self.context.time, self.context.keep_alive
         )
-        self.means.on_restored()
-        if isinstance(self.exchanges, EdgeGossip):
-            for peer in self.peers:
-                self.exchanges.repair(peer)
+        self.method.on_restored()
 
     # checkpoints
 
@@ -548,16 +429,7 @@ class Worker:
 
     def start_download(self) -> None:
         """Read the parameters from a neighbour that has some. Call this before `start`."""
-        self.means.begin_download()
-        if isinstance(self.means, PeriodicAveraging):
-            self.download = ParameterDownload(
-                self.slots, self.context, self.peers, self._on_downloaded
-            )
-
-    def _on_downloaded(self, vector: Array, steps: int) -> None:
-        """Continue with the parameters downloaded from a neighbour, and reset the momentum."""
-        self.download = None
-        self._continue_at(steps, vector)
+        self.method.begin_download()
 
     def _continue_at(self, steps: int, vector: Array | None = None) -> None:
         """Jump to the step count of the peer whose model was downloaded. `vector` has its
@@ -569,8 +441,6 @@ class Worker:
         time = self.context.time
         if vector is not None:
             self.slots.reset(self.dynamics.initial(vector), time)
-        if isinstance(self.exchanges, EdgeGossip):
-            self.exchanges.begin()
         self.momentum.meter.start(time)
         for _ in self.agenda.due(time, self.progress):
             pass  # contacts that were due before this worker came
@@ -593,12 +463,7 @@ class Worker:
         """Begin to leave the run on purpose; see `departure`. There are no more local steps."""
         self.finished = True
         self.context.now_s = now_s
-        if isinstance(self.means, ContinuousMeans):
-            self.means.leave()
-            self.departure.begin(within_s, self.means.received_by)
-        else:
-            is_refused = self.means.changes is not None and self.means.changes.was_rejected
-            self.departure.begin(0.0 if is_refused else within_s)  # it would spoil its neighbours
+        self.method.depart(self.departure, within_s)
         self.poll(now_s)
 
     def leave(self, reason: str) -> None:
@@ -631,10 +496,3 @@ class Worker:
         reduction = self.reductions.join(round, vector, weight)
         self.poll(now_s)
         return reduction
-
-    def _prepare_merge(self, merge: TreeAllReduce) -> None:
-        """Set the weight, the compression and the outlier report of the final `merge`."""
-        self.means.prepare_merge(merge)
-        merge.offered *= self._weight_factor()
-        if isinstance(self.exchanges, EdgeGossip):
-            merge.encoding = self.meetings.encoding

@@ -166,7 +166,7 @@ def test_without_a_checkpoint_a_worker_downloads_a_neighbours_parameters(dynamic
     faults = [kill(1, 15.3), rejoin(1, 16.5), lose(0.3, 16.5, 3.0)]
     c = run(faults, dynamics, ledgers, trace, every=0)
     c.run(16.4)
-    c.run(60.0, until=lambda c: c.now_s > 16.6 and c.workers[1].download is None)
+    c.run(60.0, until=lambda c: c.now_s > 16.6 and c.workers[1].method.download is None)
     one = c.workers[1]
     shown = [c.workers[peer].slots.array[0] for peer in (0, 2)]
     away = min(float(np.abs(one.slots.array[0] - each).max()) for each in shown)
@@ -189,7 +189,7 @@ def test_a_download_changes_nothing_at_the_neighbour() -> None:
     c.rejoin(1)
     c.run(8.0)
     one, zero = c.workers[1], c.workers[0]
-    assert one.download is None
+    assert one.method.download is None
     np.testing.assert_array_equal(one.slots.array[0], zero.slots.array[0])
     np.testing.assert_array_equal(one.slots.array[1], 0)
     changed = before - c.total()
@@ -211,7 +211,7 @@ def test_workers_download_only_from_a_neighbour_with_parameters(lost: tuple[int,
     kept = [c.workers[me].slots.array[0].copy() for me in range(4) if me not in lost]
     c.run(2.0 + 0.9 * QUICK.start_s)
     for me in lost:
-        assert c.workers[me].download is None
+        assert c.workers[me].method.download is None
         assert any(np.array_equal(c.workers[me].slots.array[0], each) for each in kept)
 
 

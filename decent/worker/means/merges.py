@@ -43,6 +43,15 @@ class RunningMeans(Protocol):
     def exclude(self, dead: set[int]) -> None:
         """Continue without the workers `dead`, which may start again later."""
 
+    def rejoin_after_restart(self, up_to_date: bool) -> None:
+        """Take part again, with a peer's parameters if `up_to_date`, or else a checkpoint's."""
+
+    def expect_restored(self) -> None:
+        """Note that a script is about to replace the parameters."""
+
+    def on_restored(self) -> None:
+        """Note that it has done so."""
+
     def end(self) -> None:
         """Note that training is over."""
 

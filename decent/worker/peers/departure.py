@@ -15,8 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from decent.worker.context import Context
-from decent.worker.gossip.exchanges import EdgeGossip
-from decent.worker.pairs.exchanges import Exchanges
+from decent.worker.peers.events import EdgeExchanges
 
 RETRY_S = 0.2
 """the time between two attempts to start an exchange"""
@@ -29,7 +28,7 @@ class Departure:
     """A graceful exit: passes a worker's progress to its neighbours, until `done`."""
 
     context: Context
-    exchanges: Exchanges | EdgeGossip
+    exchanges: EdgeExchanges
     reached: list[int] = field(default_factory=list)
     """the neighbours with which the last exchange is complete"""
     _waiting: list[int] = field(default_factory=list)

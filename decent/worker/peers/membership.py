@@ -23,10 +23,9 @@ from typing import Any
 
 from decent.errors import NoOtherWorker, PeerRefused
 from decent.worker.context import Context
-from decent.worker.gossip.exchanges import EdgeGossip
 from decent.worker.means.merges import FinalAllReduces
-from decent.worker.pairs.exchanges import Exchanges
-from decent.worker.peers.peer import Peer, ReplyCache
+from decent.worker.peers.events import PeerEvents
+from decent.worker.peers.peer import Peer, Peers, ReplyCache
 from decent.worker.progress import ProgressTracker
 from decent.worker.wire import messages as m
 
@@ -40,14 +39,12 @@ class Membership:
 
     context: Context
     identity: dict[str, Any]
-    exchanges: Exchanges | EdgeGossip
+    peers: Peers
+    events: PeerEvents
     reductions: FinalAllReduces
     progress: ProgressTracker
     beat_at_s: float = -math.inf
     _beats: int = 0  # how many were sent to each peer
-
-    def __post_init__(self) -> None:
-        self.peers = self.exchanges.peers
 
     # greetings
 
@@ -90,7 +87,7 @@ class Membership:
             self._begin_epoch(peer, hello.epoch)
         self.on_sign_of_life(peer)
         self._note_progress(hello)
-        self.reductions.tell_excluded(peer.id)
+        self.events.on_joined(peer)
         if hello.answer:
             self.greet(peer, hello)
         elif hello.to_epoch == self.context.epoch and not peer.is_handshake_complete:
@@ -100,14 +97,8 @@ class Membership:
     def _begin_epoch(self, peer: Peer, epoch: int) -> None:
         """Prepare for a peer that has just started, or has restarted and remembers nothing."""
         if peer.has_sent_hello:
-            self.exchanges.abandon_all(peer, "the peer has restarted")
-            self.exchanges.forget(peer.id)
+            self.events.on_restarted(peer)
             self.context.trace("fault", what="peer restarted", peer=peer.id)
-            self.reductions.means.exclude({peer.id})
-            self.reductions.meetings.exclude({peer.id})
-            if self.reductions.started:  # what it contributed before the restart is lost
-                peer.state = "dead"
-                self.reductions.exclude({peer.id})
         self.context.local_peers.forget(peer.id)
         self.context.greetings += 1
         peer.epoch = epoch
@@ -123,7 +114,7 @@ class Membership:
             return False
         if isinstance(message, m.ReduceMessage):
             return message.src not in range(self.reductions.topology.n)
-        return message.src not in self.reductions.tree_neighbours
+        return message.src not in self.peers.in_trees
 
     def is_stale(self, peer: Peer, message: m.Message) -> bool:
         """Return whether `message` is from, or for, an epoch before a restart. If so, count it."""
@@ -180,7 +171,7 @@ class Membership:
 
     def _watched_peers(self) -> list[Peer]:
         """Return the peers from which this worker expects heartbeats."""
-        return [*self.peers.values(), *self.reductions.tree_neighbours.values()]
+        return [*self.peers.values(), *self.peers.in_trees.values()]
 
     def extend_timeout(self, worker: int, silence_s: float) -> None:
         """Extend the heartbeat timeout of `worker` by `silence_s`, a delay with a known cause."""
@@ -222,7 +213,7 @@ class Membership:
 
     def note_alive(self, message: m.Message) -> None:
         """Count `message` as a sign of life now, although it will be handled later."""
-        peer = self.peers.get(message.src) or self.reductions.tree_neighbours.get(message.src)
+        peer = self.peers.get(message.src) or self.peers.in_trees.get(message.src)
         if peer is not None and peer.has_sent_hello and peer.epoch in (message.epoch, 0):
             peer.heard_s = self.context.now_s
 
@@ -243,7 +234,7 @@ class Membership:
             if change == "dead":
                 self._on_death(peer)
             elif change:
-                self.reductions.means.on_silence(peer.id)
+                self.events.on_silent(peer.id)
         if not may_have_ended:
             states = [peer.state for peer in self.peers.values()]
             self.context.stats.silent = states.count("silent") + states.count("dead")
@@ -263,9 +254,7 @@ class Membership:
 
         Failing keeps an isolated worker from producing a second result.
         """
-        if peer.id in self.peers:  # else it is a neighbour only in the tree of a mean
-            self.exchanges.abandon_all(peer, "the peer is dead")
-        self.reductions.exclude({peer.id})
+        self.events.on_lost(peer.id)
         if any(each.state != "dead" or each.has_sent_hello for each in self.peers.values()):
             return
         me = self.context.me

@@ -127,6 +127,11 @@ class Peer:
 class Peers(dict[int, Peer]):
     """The neighbours of a worker, by number."""
 
+    def __init__(self, peers: Mapping[int, Peer]) -> None:
+        super().__init__(peers)
+        self.in_trees: dict[int, Peer] = {}
+        """other workers that are next to this one in the tree of a mean"""
+
     @property
     def suspended(self) -> set[int]:
         """The neighbours that are silent or dead."""

@@ -1,0 +1,182 @@
+"""What a worker asks of its method, and what all methods share: meetings and the final merge."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from decent.dynamics import Dynamics
+from decent.schedule import Schedule
+from decent.topology import Topology
+from decent.worker.context import Context
+from decent.worker.means.encoding import Encoding
+from decent.worker.means.meetings import MEETINGS, Meetings
+from decent.worker.means.merges import FinalAllReduces, RunningMeans
+from decent.worker.means.reduction import FIRST_MEAN, TreeAllReduce
+from decent.worker.pairs.mixing import ChunkMixer
+from decent.worker.peers.departure import Departure
+from decent.worker.peers.events import EdgeExchanges
+from decent.worker.peers.peer import Peer, Peers
+from decent.worker.progress import ProgressTracker
+from decent.worker.setup import RunSettings
+from decent.worker.slots import Array
+from decent.worker.wire import messages as m
+
+
+@dataclass(frozen=True)
+class WorkerParts:
+    """What a method gets from its worker."""
+
+    context: Context
+    topology: Topology
+    dynamics: Dynamics
+    schedule: Schedule
+    settings: RunSettings
+    mixer: ChunkMixer
+    peers: Peers
+    progress: ProgressTracker
+    on_model: Callable[..., None]
+    """is called with a peer's steps and, unless they are loaded already, its parameters"""
+
+
+class Method(ABC):
+    """One worker's side of a way to average: `exchanges` on edges, and `means` over all workers."""
+
+    def __init__(
+        self, parts: WorkerParts, exchanges: EdgeExchanges, means: RunningMeans, encoding: Encoding
+    ) -> None:
+        self.parts = parts
+        self.context = parts.context
+        self.slots = slots = parts.mixer.slots
+        self.exchanges = exchanges
+        self.means = means
+        self.identity: dict[str, str] = {}
+        """what else has to be equal at all workers"""
+        self.expects_restored = False
+        self.meetings = Meetings(
+            parts.context,
+            parts.topology,
+            parts.peers,
+            lambda: None,
+            tree_neighbours=parts.peers.in_trees,
+            parameters=slots.array[0],
+            progress=parts.progress,
+            weight=self.weight,
+            encoding=encoding,
+        )
+        self.reductions = FinalAllReduces(
+            parts.context,
+            parts.topology,
+            parts.peers,
+            slots.settle_momentum if parts.settings.merges_at_rest else slots.freeze,
+            means=means,
+            meetings=self.meetings,
+            prepare=self.prepare_merge,
+            tree_neighbours=parts.peers.in_trees,
+        )
+
+    # the model
+
+    @property
+    @abstractmethod
+    def is_joining(self) -> bool:
+        """True while this worker has no parameters, and reads those of a peer."""
+
+    @abstractmethod
+    def begin_download(self) -> None:
+        """Read the parameters from peers that have some."""
+
+    @abstractmethod
+    def start(self) -> None:
+        """Begin with the present parameters, unless others are being read."""
+
+    def on_restored(self) -> None:
+        """Forget what was under way, because a script has replaced the parameters."""
+        self.expects_restored = False
+        self.means.on_restored()
+
+    @property
+    @abstractmethod
+    def synchronised_step(self) -> int:
+        """See `Worker.synchronised_step`."""
+
+    @abstractmethod
+    def common_pieces(self) -> Iterator[tuple[int, Array]]:
+        """Yield each piece of the workers' common model with its start."""
+
+    def weight(self) -> float:
+        """Return the weight of this worker's model in an exchange of gossip, or in a meeting."""
+        return self.means.weight
+
+    # time
+
+    def on_ready(self) -> None:
+        """Leave the first step out of all timings, because it may include a long wait."""
+        self.parts.progress.skip_step_timing()
+
+    @abstractmethod
+    def next_use(self, next_contact: float) -> float:
+        """Return the local time at which the parameters are needed next."""
+
+    def contact(self, peer: int) -> None:
+        """Act on a contact of the schedule."""
+        self.exchanges.start(self.parts.peers[peer])
+
+    def poll(self) -> None:
+        """Send what is due of the exchanges."""
+        self.exchanges.poll()
+
+    def next_s(self) -> float:
+        """Return the time at which `poll` has to be called next."""
+        return self.exchanges.next_s()
+
+    # messages
+
+    def receive(self, peer: Peer, packet: m.Packet) -> None:
+        """Handle a neighbour's message. Those of other methods are ignored."""
+        if isinstance(packet.message, m.ExchangeMessage):
+            self.exchanges.receive(peer, packet, self._reason_to_decline())
+
+    def _reason_to_decline(self) -> str:
+        """Return why this worker takes part in no exchange now, or an empty text."""
+        if self.reductions.started:
+            return "merging"
+        return "joining" if self.is_joining or self.expects_restored else ""
+
+    def receive_from_tree(self, message: m.ReduceMessage, payload: Array | None) -> None:
+        """Handle a message of a mean over all workers."""
+        if message.round < FIRST_MEAN and message.round not in MEETINGS:
+            self.reductions.receive(message, payload)
+
+    # see `PeerEvents`
+
+    def on_joined(self, peer: Peer) -> None:
+        self.reductions.tell_excluded(peer.id)
+
+    def on_restarted(self, peer: Peer) -> None:
+        self.exchanges.abandon_all(peer, "the peer has restarted")
+        self.exchanges.forget(peer.id)
+        self.means.exclude({peer.id})
+        self.meetings.exclude({peer.id})
+        if self.reductions.started:  # what it contributed before the restart is lost
+            peer.state = "dead"
+            self.reductions.exclude({peer.id})
+
+    def on_silent(self, worker: int) -> None:
+        self.means.on_silence(worker)
+
+    def on_lost(self, worker: int) -> None:
+        if worker in self.parts.peers:
+            self.exchanges.abandon_all(self.parts.peers[worker], "the peer is dead")
+        self.reductions.exclude({worker})
+
+    # the end
+
+    @abstractmethod
+    def depart(self, departure: Departure, within_s: float) -> None:
+        """Begin to hand this worker's progress to its neighbours."""
+
+    def prepare_merge(self, merge: TreeAllReduce) -> None:
+        """Set the weight, the compression and the outlier report of the final `merge`."""
+        self.means.prepare_merge(merge)

@@ -1,0 +1,142 @@
+"""The methods that send whole models: `pairs`, `once`, `local-sgd` and `diloco`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+
+from decent.schedule import EVERYONE, takes_means
+from decent.worker.means.encoding import Encoding
+from decent.worker.means.intervals import PeriodicAveraging
+from decent.worker.means.meetings import MEETINGS
+from decent.worker.means.reduction import FIRST_MEAN, TreeAllReduce
+from decent.worker.means.uncalled_means import UncalledMeans
+from decent.worker.methods.base import Method, WorkerParts
+from decent.worker.pairs.exchanges import Exchanges
+from decent.worker.peers.departure import Departure
+from decent.worker.peers.download import ParameterDownload, send_parameters
+from decent.worker.peers.events import EdgeExchanges
+from decent.worker.peers.peer import Peer
+from decent.worker.slots import SLICE, Array
+from decent.worker.wire import messages as m
+
+LEAST_WEIGHT = 1e-9
+"""of a worker without a part of the batch, so that a mean of only such workers is defined"""
+
+
+class WholeModels(Method):
+    """Averages with one neighbour or with all workers, whenever the schedule asks for it."""
+
+    means: PeriodicAveraging
+
+    def __init__(
+        self,
+        parts: WorkerParts,
+        exchanges: EdgeExchanges | None = None,
+        encoding: Encoding | None = None,
+    ) -> None:
+        context = parts.context
+        slots = parts.mixer.slots
+        kind = PeriodicAveraging if context.limits.calls_to_means else UncalledMeans
+        means = kind(
+            context,
+            parts.topology,
+            parts.peers,
+            slots.freeze,
+            tree_neighbours=parts.peers.in_trees,
+            codec=parts.settings.codec,
+            slots=slots,
+            batch_share=lambda: parts.progress.batch_share,
+        )
+        if takes_means(parts.schedule) and context.limits.screens:
+            means.begin_reporting()
+        exchanges = exchanges or Exchanges(context, parts.mixer, parts.peers)
+        super().__init__(parts, exchanges, means, encoding or Encoding())
+        self.download: ParameterDownload | None = None
+
+    @property
+    def is_joining(self) -> bool:
+        return self.download is not None
+
+    def begin_download(self) -> None:
+        self.means.begin_download()
+        self.download = ParameterDownload(
+            self.slots, self.context, self.parts.peers, self._on_downloaded
+        )
+
+    def _on_downloaded(self, vector: Array, steps: int) -> None:
+        self.download = None
+        self.parts.on_model(steps, vector)
+        self.start()
+
+    def start(self) -> None:
+        """Do nothing: exchanges and means read the parameters when they need them."""
+
+    @property
+    def synchronised_step(self) -> int:
+        step = self.parts.progress.step
+        if self.meetings.has_failed:
+            return -step
+        return 0 if self.meetings.result is None else step
+
+    def common_pieces(self) -> Iterator[tuple[int, Array]]:
+        result = self.meetings.result
+        vector = self.slots.array[0] if result is None else result
+        for start in range(0, vector.size, SLICE):
+            yield start, vector[start : start + SLICE]
+
+    @property
+    def is_left_out(self) -> bool:
+        """Whether this worker's changes are far larger than the others'."""
+        return self.means.changes is not None and self.means.changes.was_rejected
+
+    def _weight_factor(self) -> float:
+        """Return how much this worker's model counts for its speed, or its part of the batch."""
+        return self.parts.progress.batch_share if takes_means(self.parts.schedule) else 1.0
+
+    def weight(self) -> float:
+        if self.is_joining or self.is_left_out:
+            return 0.0
+        return self.means.weight * max(LEAST_WEIGHT, self._weight_factor())
+
+    def next_use(self, next_contact: float) -> float:
+        return next_contact
+
+    def contact(self, peer: int) -> None:
+        if peer == EVERYONE:
+            self.means.request()
+        else:
+            super().contact(peer)
+
+    def poll(self) -> None:
+        if self.download is not None:
+            self.download.poll()
+        super().poll()
+
+    def next_s(self) -> float:
+        return min(super().next_s(), math.inf if self.download is None else self.download.next_s())
+
+    def receive(self, peer: Peer, packet: m.Packet) -> None:
+        message = packet.message
+        if isinstance(message, m.Show) and self.download is None:
+            send_parameters(self.context, self.slots, message, self.means.values_for_joining_peer)
+        elif isinstance(message, m.Shown) and self.download is not None:
+            assert packet.payload is not None
+            self.download.receive(message, packet.payload)
+        else:
+            super().receive(peer, packet)
+
+    def receive_from_tree(self, message: m.ReduceMessage, payload: Array | None) -> None:
+        if message.round >= FIRST_MEAN:
+            self.means.receive(message, payload)
+        elif message.round not in MEETINGS:
+            self.reductions.receive(message, payload)
+        elif not self.reductions.started:
+            self.meetings.receive(message, payload)
+
+    def depart(self, departure: Departure, within_s: float) -> None:
+        departure.begin(0.0 if self.is_left_out else within_s)  # it would spoil its neighbours
+
+    def prepare_merge(self, merge: TreeAllReduce) -> None:
+        super().prepare_merge(merge)
+        merge.offered *= max(LEAST_WEIGHT, self._weight_factor())
