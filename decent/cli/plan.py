@@ -84,7 +84,7 @@ def plan(
 
     from decent.observe import show_busy
     from decent.observe.console import make_console
-    from decent.plan.forecast import check_can_forecast, forecast
+    from decent.plan.forecast import forecast
     from decent.plan.models_sent import render_models_sent
     from decent.plan.render import render_forecast
     from decent.plan.script import measure_script
@@ -95,7 +95,6 @@ def plan(
 
     planned = run.make_plan(target, RunOptions(**given), script, real=False, scripts=True)
     config = planned.config
-    check_can_forecast(config)
     measured = None
     if config.script.is_set:
         with show_busy(make_console(stderr=True), "running the script"):
@@ -110,7 +109,7 @@ def plan(
         options.print_result(found | {"steps": config.steps, "models_sent": sent}, as_json)
     else:
         shown = [render_forecast(found)]
-        if not (found["means"] or found["continuous"]):
+        if not (found["means"] or found["continuous"] or found["gossip"]):
             shown = [render_models_sent(sent, config.steps, topology), "", *shown]
         options.print_result(Group(Text(planned.title), "", *shown), as_json)
 

@@ -18,10 +18,10 @@ import numpy as np
 
 from decent.config import Config
 from decent.dynamics import system_on
-from decent.errors import ConfigError
 from decent.inputs import numbers
 from decent.learning.trainer import Trainer
 from decent.model.vector import Layout
+from decent.plan.gossip import MERGE_BITS, forecast_gossip
 from decent.schedule import Continuous, Everyone
 from decent.schedule.preview import preview
 from decent.system.resources import peak_mb
@@ -53,19 +53,6 @@ class StepMeasurements(NamedTuple):
     """memory for training; None if it is not known"""
 
 
-def check_can_forecast(config: Config) -> None:
-    """Raise ConfigError for gossip in one bit, whose rate of exchanges is not planned."""
-    if config.exchange.codec == "sign":
-        raise ConfigError(
-            "decent plan cannot forecast gossip in one bit: an exchange sends 1.125 bits per "
-            "parameter each way, and workers make as many as their links and processors carry",
-            remedy="try a task on your links with decent simulate --averaging gossip --set "
-            "simulation.bandwidth_mbps=20, or check this machine with decent plan --check",
-            key="exchange.codec",
-            value="sign",
-        )
-
-
 def forecast(
     config: Config,
     topology: Topology,
@@ -77,7 +64,6 @@ def forecast(
     `topology` must have links. `step_s` is the time of a local step, if the run will be on machines
     of another speed. For a script, give what was `measured`.
     """
-    check_can_forecast(config)
     measured = measured or _measure_steps(config, topology)
     step_s = step_s or measured.step_s
     state = (len(system_on(config.make_dynamics(), topology).slots) + 1) * measured.parameters
@@ -138,6 +124,14 @@ def forecast(
         continuous = _forecast_continuous(topology, measured.parameters, step_s, uplink_bps)
         sent_bytes = continuous["sent_bits"] * measured.parameters * config.steps / 8
         merging_s = min(merging_s, sender.end_s(config.steps * step_s))
+    gossip = None
+    if config.exchange.codec == "sign" and topology.n > 1:
+        degree = max(len(topology.neighbours(worker)) for worker in range(topology.n))
+        state += degree * measured.parameters * 4 // itemsize  # a copy for each edge
+        gossip = forecast_gossip(topology, measured.parameters, step_s, pace, uplink_bps)
+        sent_bytes = gossip["sent_bits"] * measured.parameters * config.steps / 8
+        merged_values = MERGE_BITS * measured.parameters / VALUE_BITS
+        merging_s = merge_s(topology, merged_values, loads, uplink_bps)
     return {
         "parameters": measured.parameters,
         "step_s": step_s,
@@ -150,6 +144,7 @@ def forecast(
         "sent_bytes": round(sent_bytes),
         "means": means,
         "continuous": continuous,
+        "gossip": gossip,
         "edges": [
             {"between": [topology.name(worker) for worker in workers], **edge}
             for workers, edge in zip(topology.edges, edges, strict=True)
@@ -233,6 +228,8 @@ def _measure_step_s(trainer: Trainer) -> float:
 
 def _encoded_bytes_per_value(codec: Codec, dtype: str) -> float:
     """Return the mean number of bytes per parameter that `codec` sends in a message."""
+    if isinstance(codec, codecs.Sign):
+        return dense.payload_bytes(SAMPLE, 1) / SAMPLE
     values = np.random.default_rng(0).standard_normal(SAMPLE).astype(dtype)
     request = codec.encode_request(values, np.roll(values, 1))
     reply = codec.encode_reply(values, request)

@@ -26,6 +26,9 @@ def render_forecast(forecast: dict[str, Any]) -> RenderableType:
     edges = sorted(forecast["edges"], key=lambda edge: edge["made"])
     if forecast["continuous"]:
         return Group(rows, "", _judge_link_speed(forecast["continuous"]["bits"]))
+    if gossip := forecast["gossip"]:
+        bits = gossip["sent_bits"] if gossip["limit"] == "links" else None
+        return Group(rows, "", _judge_link_speed(bits))
     if not edges or forecast["means"]:
         return rows
     table = make_table(
@@ -89,6 +92,11 @@ def _summary_rows(forecast: dict[str, Any]) -> Iterator[tuple[str, str]]:
         share = continuous["share"]
         which = "all" if share == 1 else f"the largest {100 * share:.2g} %"
         yield "a worker sends", f"{which} of its changes, after {often}"
+    if gossip := forecast["gossip"]:
+        yield (
+            "exchanges of a worker",
+            f"{gossip['exchanges']:.2g} in a step, limited by its {gossip['limit']}",
+        )
     memory = f"{decimal(forecast['gossip_bytes'])} for exchanges"
     if forecast["training_bytes"] is not None:
         memory = f"{decimal(forecast['training_bytes'])} for training, {memory}"

@@ -95,7 +95,13 @@ def test_a_relay_that_no_edge_uses_is_refused() -> None:
     assert "relayed" in done.stderr
 
 
-def test_gossip_in_one_bit_gets_no_forecast() -> None:
-    done = decent("plan", "digits", "--averaging", "gossip")
-    assert done.exit_code == 2
-    assert "cannot forecast gossip in one bit" in done.stderr
+@pytest.mark.parametrize(("n", "mbps"), [(3, 100.0), (6, 100.0), (6, 0.02)])
+def test_the_estimated_exchanges_of_gossip_are_those_of_the_run(n: int, mbps: float) -> None:
+    words = ["digits", "-n", str(n), "--averaging", "gossip", "--set", "steps=60"]
+    link = ["--link", f"bandwidth={mbps}Mbit", "--link", "latency=10ms", "--step", str(STEP_S)]
+    found = json.loads(decent("plan", *words, *link, "--json").stdout)["gossip"]
+    settings = [f"workers={n}", "averaging=gossip", "steps=60", f"simulation.bandwidth_mbps={mbps}"]
+    results = simulate(configs.load("digits", settings))["results"]
+    made = fmean(each["stats"]["values_mixed"] / each["parameters"] / 60 for each in results)
+    assert found["exchanges"] == pytest.approx(made, rel=0.25)
+    assert f"limited by its {found['limit']}" in decent("plan", *words, *link).stdout
