@@ -27,7 +27,7 @@ import msgspec
 
 from decent import config as configs
 from decent import launcher, observe, simulation
-from decent.config import Config, averaging, overrides
+from decent.config import Config, overrides
 from decent.errors import ConfigError, describe_exception
 from decent.files import digests
 from decent.files.machines import read_machines
@@ -36,6 +36,7 @@ from decent.files.records import MethodNames, Outcome, Status, Summary
 from decent.files.run_folder import RunFolder
 from decent.files.writing import warn_on_os_error, write_stored
 from decent.inputs import deadline, finder, toml, trust
+from decent.inputs.churn import read_churn
 from decent.inputs.script import IN_WORKER, NONE, SUFFIXES, Script
 from decent.launcher import alone, secret_arguments
 from decent.launcher import resume as resuming
@@ -156,8 +157,8 @@ def run(
     if resume is None:
         plan = make_plan(config, words, arguments=arguments, out=out, real=real, scripts=real)
     elif config is None and out is None and not arguments:
-        plan = plan_to_resume(Path(resume), words)
-        engine = partial(engine, resume=_prepare_resuming(plan, words, real))
+        plan = plan_to_resume(Path(resume), _settings_as_strings(settings) if real else words)
+        engine = partial(engine, resume=_prepare_resuming(plan, words, real, workers))
     else:
         raise ConfigError(
             "a resumed run keeps its own configuration and folder",
@@ -183,7 +184,9 @@ def run(
     return result
 
 
-def _prepare_resuming(plan: Plan, words: Iterable[str], real: bool) -> launcher.RunRecord | bool:
+def _prepare_resuming(
+    plan: Plan, words: Iterable[str], real: bool, workers: int | None
+) -> launcher.RunRecord | bool:
     """Check that a run can resume; return its saved state, or True for a simulation.
 
     Warns of damaged checkpoints.
@@ -194,7 +197,7 @@ def _prepare_resuming(plan: Plan, words: Iterable[str], real: bool) -> launcher.
             message = f"{plan.out}: only ideal simulations have checkpoints"
             raise ConfigError(message, remedy="start the simulation again")
         return True
-    found = launcher.prepare_resume(plan.out, _runtime_settings(words).restarts)
+    found = launcher.prepare_resume(plan.out, _runtime_settings(words).restarts, workers=workers)
     for damage in found.damaged:
         warnings.warn(f"{damage}. The checkpoint before it is used", stacklevel=3)
     return found
@@ -228,13 +231,11 @@ def make_plan(
     out: str | Path | None = None,
     real: bool = True,
     scripts: bool = True,
-    has_places: bool = False,
 ) -> Plan:
     """Load and check a run's configuration or script, and return its plan. Nothing is written.
 
     `source` and `arguments` are as in `run`, `settings` are KEY=VALUE. `real` is true if real
-    processes train, and `scripts` if they may run a script. A run that `has_places` for workers
-    that may never come needs a graph that stays connected without them, also for pairs.
+    processes train, and `scripts` if they may run a script.
 
     Raises InputError if the run is not possible.
     """
@@ -252,12 +253,16 @@ def make_plan(
     task_options = partial(_task_options, settings)
     config = configs.load(source, settings, script, task_options, chosen_by_user)
     keys_of_user = unused.set_by_user(config, _included_configuration(source))
+    if config.simulation.churn and not real:
+        workers = read_churn(Path(config.simulation.churn)).workers
+        if "workers" in keys_of_user and config.workers != workers:
+            message = f"workers = {config.workers}, but the trace has up to {workers} machines"
+            raise ConfigError(message, remedy="leave out -n")
+        config = configs.load(
+            source, [*settings, f"workers={workers}"], script, task_options, chosen_by_user
+        )
     if isinstance(source, tuple):
         source = source[-1]
-    if has_places and "topology.name" in config.defaulted:
-        name = averaging.default_graph("all", config.workers)
-        graph = msgspec.structs.replace(config.topology, name=name, options={})
-        config = msgspec.structs.replace(config, topology=graph)
     if real:
         launcher.check_not_simulated(config)
         deadline.check_not_past(config.work.until)

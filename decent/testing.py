@@ -95,6 +95,8 @@ def cluster(
     codec: Codec | None = None,
     near: bool = False,
     checkpoint_every: int = 0,
+    heals: bool = False,
+    places: int = 0,
     **options: Any,
 ) -> Cluster:
     """Build a simulated cluster of workers. By default, its network has no delays.
@@ -102,7 +104,8 @@ def cluster(
     `initial` has their parameters (n, d), random normal by default. Events are appended to `trace`,
     each with its worker. `ledgers` collects each worker's lines, for `decent.observe.audit`. With
     `near`, workers read each other's values, as on one machine. `options` are those of `Cluster`:
-    learner, paces, weights, faults, merge.
+    learner, paces, weights, faults, merge. A graph that `heals` closes its gaps, and `rejoin` can
+    add workers to it, up to so many `places`.
     """
     if initial is None:
         initial = stream(seed, "initial").normal(size=(topology.n, values))
@@ -115,6 +118,9 @@ def cluster(
         codec=codec or Codec(),
         follow=follow,
         checkpoint_every=checkpoint_every,
+        heals=heals,
+        places=places,
+        shares_progress=options.get("shares_progress", False),
     )
 
     def make(me: int, epoch: int = 0, lines: int | None = None) -> Worker:
@@ -133,7 +139,7 @@ def cluster(
             ledger=ledger,
             local_peers=SameMachine() if near else LocalPeers(),
         )
-        start = dynamics.initial(initial[me])
+        start = dynamics.initial(initial[me % len(initial)])
         return Worker(me, topology, dynamics, get_schedule(schedule), start, settings, driver)
 
     workers = [make(me) for me in range(topology.n)]

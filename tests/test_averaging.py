@@ -141,8 +141,8 @@ def test_every_way_to_start_has_the_same_default(planned: Callable[..., Config],
     assert method_of(planned(way, [])) == ALL
     for setting, expected in ADJUSTED.items():
         assert method_of(planned(way, [setting])) == expected, setting
-    # Empty places would cut a ring, and the configuration `finetune` has a graph of its own.
-    graph = "complete" if "--invite" in way or "finetune" in way else "ring"
+    # The configuration `finetune` has a graph of its own.
+    graph = "complete" if "finetune" in way else "ring"
     assert method_of(planned(way, ["averaging=pairs"])) == PAIRS._replace(graph=graph)
 
 
@@ -150,8 +150,7 @@ def test_every_way_to_start_has_the_same_default(planned: Callable[..., Config],
 def test_every_way_to_start_has_the_named_methods(planned: Callable[..., Config], way: Any) -> None:
     for name, method in NAMED.items():
         config = planned(way, [f"averaging={name}"])
-        graph = "complete" if "--invite" in way else method.graph
-        assert method_of(config) == method._replace(graph=graph)
+        assert method_of(config) == method
         assert config.shares_progress
         assert configs.load(stored(config)) == config
 
@@ -183,8 +182,8 @@ def test_the_flag_names_every_method(planned: Callable[..., Config], name: str) 
         ("launch --averaging pairs train.py", PAIRS),
         ("launch --set averaging=pairs --averaging all train.py", ALL),
         ("launch -n 17 train.py", ALL),
-        ("launch --invite 16 train.py", WHOLE._replace(graph="exponential")),
-        ("launch --invite 2 digits", PAIRS._replace(graph="complete")),
+        ("launch --invite 16 train.py", ALL),
+        ("launch --invite 2 digits", PAIRS),
         ("launch --invite 2 --set topology=star train.py", PAIRS._replace(graph="star")),
         ("launch digits", PAIRS),
         ("launch digits --set schedule=continuous", ALL),
@@ -534,7 +533,7 @@ def test_a_rate_replaces_the_number_of_models_in_the_file() -> None:
     "words", ["", "schedule.every=5", "topology=star", *(f"averaging={name}" for name in DEFAULTS)]
 )
 def test_a_friend_gets_the_method_of_the_run(words: str, tmp_path: Path) -> None:
-    config = execution.make_plan(None, ["workers=3", *words.split()], has_places=True).config
+    config = execution.make_plan(None, ["workers=3", *words.split()]).config
     terms = msgspec.json.decode(
         msgspec.json.encode(LaunchSettings.of(config, [0])), type=LaunchSettings
     )

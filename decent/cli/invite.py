@@ -104,8 +104,8 @@ def _active_folder(given: Path | None) -> Path:
 class InviteOptions:
     """The options of `decent launch` that belong to --invite."""
 
-    places: int
-    """how many workers of other machines can join"""
+    places: int | None
+    """how many workers of other machines can join; None for any number"""
     rendezvous: str | None = None
     """the address of a relay, if this machine is not where they meet"""
     wait_for: int = 0
@@ -132,15 +132,21 @@ def launch_with_invitation(
         min_workers=own.min_workers or 1,
         workers=workers,
         wait_for=invite.wait_for,
+        is_open=invite.places is None,
         has_relay=bool(invite.rendezvous),
         maps_port=invite.maps_port is not False and not invite.rendezvous,
     )
     least = own.min_workers or workers
-    own = replace(own, workers=workers + invite.places, min_workers=least, has_places=True)
+    own = replace(own, workers=workers + (invite.places or 1), min_workers=least)
     new = run.plan_to_join(target, own, script, range(workers))
     data = OutgoingFiles(invite.data, new.config.script.arguments)
-    offering = OfferedRunBuilder(new.config, data, terms)
+    if terms.is_open and not new.config.can_grow:
+        raise ConfigError(
+            "--invite any needs a run that can grow: gossip, on its default graph",
+            remedy="add --averaging gossip, or give a number, such as --invite 3",
+        )
     plan = _resume_if_unfinished(new)
+    offering = OfferedRunBuilder(plan.config, data, terms)
     changed = offering.changed_files(plan.out) if plan.out and plan.resumes else []
     if changed:
         text = f"Changed since it stopped: {_list_names(changed)}. It continues if the model fits."
@@ -189,7 +195,7 @@ def _run_as_inviter(
     def on_complete(offer: OfferedRun) -> None:
         _print_files(offer, offering.data, plan.config.script.arguments)
         _print_invitation(participant)
-        entrance.map_port_unless_nearby(invite.places, _print_notice)
+        entrance.map_port_unless_nearby(invite.places or plan.config.places, _print_notice)
 
     with stop_signals_as_interrupts(), ExitStack() as stack:
         entrance = _start_server(invite, plan, code, before or plan.out)
@@ -238,6 +244,7 @@ def _resume_if_unfinished(plan: Plan) -> Plan:
     """Return the plan, set to resume if the same command has left an unfinished run."""
     from decent.files.writing import is_locked
     from decent.launcher.friends import folders
+    from decent.launcher.resume import with_stored_graph
 
     unfinished = [] if plan.out else [*folders.unfinished_runs(plan.config)]
     out = plan.out or next((folder for folder, changes in unfinished if not changes), None)
@@ -257,7 +264,8 @@ def _resume_if_unfinished(plan: Plan) -> Plan:
             f"This continues the run in {out}. For a new run, give a new folder with -o.\n",
             err=True,
         )
-    return replace(plan, out=out, resumes=True)
+    config = plan.config if plan.out else with_stored_graph(out, plan.config)
+    return replace(plan, config=config, topology=config.make_topology(), out=out, resumes=True)
 
 
 def _choose_invitation_code(

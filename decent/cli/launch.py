@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import shlex
 import shutil
@@ -82,6 +83,12 @@ def _is_program(word: str, later: Sequence[str] = ()) -> bool:
     return is_installed_command(word) or has_argument or bool(later and shutil.which(word))
 
 
+def _count_or_any(ctx: click.Context, option: click.Parameter, text: Any) -> float | None:
+    if text is None:
+        return None
+    return math.inf if text == "any" else int(options.COUNT.convert(text, option, ctx))
+
+
 @click.command(cls=ScriptCommand, short_help="Train a model with several workers.")
 @options.processes
 @options.resume
@@ -99,10 +106,10 @@ def _is_program(word: str, later: Sequence[str] = ()) -> bool:
 @click.option(
     "--invite",
     "places",
-    type=options.COUNT,
+    callback=_count_or_any,
     metavar="N",
     help="Let up to N other machines join, with the invitation that this prints. Each of "
-    "their GPUs counts as one.",
+    "their GPUs counts as one. With gossip, N can be `any`.",
 )
 @click.option(
     "--rendezvous",
@@ -139,7 +146,7 @@ def launch(
     resume: Path | None,
     hosts: str | None,
     engine: str | None,
-    places: int | None,
+    places: float | None,
     rendezvous: str | None,
     wait_for: int | None,
     data: tuple[Path, ...],
@@ -200,7 +207,9 @@ def launch(
     if places:
         target, script = config_and_script(targets, module, ctx.meta[SCRIPT_ARGUMENTS])
         ours, others = ctx.meta[COMMAND_LINE]
-        invite = InviteOptions(places, rendezvous, wait_for or 0, maps_port, data)
+        invite = InviteOptions(
+            None if places == math.inf else int(places), rendezvous, wait_for or 0, maps_port, data
+        )
         ctx.exit(launch_with_invitation(invite, target, own, script, [*ours, *others]))
     machines = parse_hosts(hosts) if hosts else []
     if hosts:
@@ -224,10 +233,10 @@ def launch(
             "--resume uses the configuration saved with the run: do not name another, or a script"
         )
     else:
-        found = prepare_resume(resume, own.restarts or 0)
+        found = prepare_resume(resume, own.restarts or 0, workers=own.workers)
         for damage in found.damaged:
             click.echo(f"decent: warning: {damage}. Using the checkpoint before it", err=True)
-        plan = run.plan_to_resume(resume, own)
+        plan = run.plan_to_resume(resume, replace(own, workers=None))
         start = partial(launch, resume=found)
     runtime = plan.config.runtime
     words = arguments_for_workers(ctx)

@@ -243,8 +243,7 @@ class RunOptions:
     machine: str | None = None
     duration: str | None = None
     until: str | None = None
-    has_places: bool = False
-    """whether the run keeps places for other machines, by --invite"""
+    churn: str | None = None
     joins: bool = False
     """whether this machine joins another's run, so that its worker is not known yet"""
     simulates: bool = False
@@ -289,6 +288,7 @@ KEYS = (
     "runtime.restarts",
     "runtime.min_workers",
     "runtime.gpus_per_worker",
+    "simulation.churn",
 )
 """the keys that have an option of their own, which is a field of `RunOptions`"""
 

@@ -70,7 +70,6 @@ def make_plan(
         out=options.out,
         real=real,
         scripts=scripts,
-        has_places=options.has_places,
     )
     if options.compare:
         execution.check_comparable(plan.config)
@@ -212,7 +211,7 @@ def show_live_run(plan: Plan, options: RunOptions, folder: Path) -> Iterator[Cal
     --metrics-port the statuses are served too. Yields the function that takes each new status, and
     a note to show next to it.
     """
-    workers = range(plan.topology.n)
+    workers = range(plan.topology.n if options.simulates else plan.config.places)
     printed = range(0)
     if options.tee:
         printed = workers

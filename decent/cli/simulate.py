@@ -23,6 +23,7 @@ from decent.cli.options import FILE, RunOptions
     metavar="T",
     help="Save a checkpoint every T steps (on average), and at Ctrl-C. Only with --method ideal.",
 )
+@options.option_for_setting("simulation.churn", metavar="TRACE.csv")
 @options.resume
 @click.option(
     "--events",

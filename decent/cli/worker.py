@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -13,13 +14,19 @@ from decent.cli import options
 from decent.cli.launch import SCRIPT_ARGUMENTS, ScriptCommand, config_and_script
 from decent.cli.options import RunOptions
 
+if TYPE_CHECKING:
+    from decent.inputs.script import Script
+    from decent.launcher.rendezvous import RendezvousAddress
+
 PLACE = ["DECENT_WORKER", "RANK", "SLURM_PROCID", "JOB_COMPLETION_INDEX"]
 WORKERS = ["DECENT_WORKERS", "WORLD_SIZE", "SLURM_NTASKS"]
 """environment variables of decent, torchrun, srun and Kubernetes"""
 
 
 @click.command(cls=ScriptCommand, short_help="Join a run on several machines.")
-@options.place_option(required=True, envvar=PLACE)
+@options.place_option(
+    envvar=PLACE, help="Numbers of the workers on this machine, such as 3, 0-3 or 0,2.  [free ones]"
+)
 @click.option(
     "--rendezvous",
     envvar="DECENT_RENDEZVOUS",
@@ -51,11 +58,13 @@ def worker(
 
     Start this command on every machine, with the same configuration or script and the same N. Each
     machine gets the merged model. All need the same secret in the environment variable
-    DECENT_TOKEN; `decent keygen --token` makes one.
+    DECENT_TOKEN; `decent keygen --token` makes one. With gossip, further machines can join at any
+    time, and need neither --place nor -n.
 
     \b
       decent worker --place 0 -n 2 --rendezvous 10.0.0.1:29400 train.py
       decent worker --place 1 -n 2 --rendezvous 10.0.0.1:29400 train.py
+      decent worker --averaging gossip --rendezvous 10.0.0.1:29400 train.py
     """
     from decent.cli import run
     from decent.launcher import hosts
@@ -70,8 +79,8 @@ def worker(
     if workers and not resume:
         given["workers"] = given["workers"] or int(workers)
     meeting = RendezvousAddress.parse(address)
-    numbers = ",".join(map(str, place))
-    command = ["decent", "worker", "--place", numbers, "--rendezvous", str(meeting)]
+    numbers = ["--place", ",".join(map(str, place))] if place else []
+    command = ["decent", "worker", *numbers, "--rendezvous", str(meeting)]
     token = os.environ.get("DECENT_TOKEN", "")
     if attached:
         token = hosts.read_token(die_with_parent=attached == "ray")
@@ -92,11 +101,54 @@ def worker(
                 out = stack.enter_context(hosts.reserve_run_folder(given["out"], place[0], launch))
                 given["out"] = out
         own = RunOptions(**given)
-        share = AssignedWorkers(place, meeting, token, interface, may_start_over=resume is None)
         target, script = config_and_script(targets, module, ctx.meta[SCRIPT_ARGUMENTS])
+        if not place:
+            own = replace(own, joins=True)
+            place = _former_workers(resume or own.out)
+            if not resume:
+                place, own = _with_size_of_run(place, own, target, script, meeting, token)
+        share = AssignedWorkers(place, meeting, token, interface, may_start_over=resume is None)
         if resume:
             plan = run.plan_to_resume(resume, own)
         else:
-            plan = run.plan_to_join(target, own, script, place)
+            plan = run.plan_to_join(target, own, script, place or (0,))
         fork_server.prepare_early()  # it imports torch while the machines find each other
         ctx.exit(run.execute_plan(plan, share.launch, own, resume_command))
+
+
+def _former_workers(folder: Path | None) -> tuple[int, ...]:
+    """Return the workers that this machine has run in `folder` before."""
+    from decent.files.machines import read_machines
+
+    machines = read_machines(folder) if folder else []
+    return next((tuple(each.workers) for each in machines if each.here), ())
+
+
+def _with_size_of_run(
+    place: tuple[int, ...],
+    own: RunOptions,
+    target: options.Target,
+    script: Script,
+    meeting: RendezvousAddress,
+    token: str,
+) -> tuple[tuple[int, ...], RunOptions]:
+    """Return this machine's workers, if they are known, and its options with the run's size.
+
+    A run that was given no size begins with its first machine alone.
+    """
+    from decent.cli import run
+    from decent.launcher.friends import newcomer
+    from decent.launcher.resume import read_configuration
+
+    config = run.make_plan(target, replace(own, out=None), script, scripts=True).config
+    has_size = own.workers is not None or not config.can_grow
+    if place and own.out:
+        size = read_configuration(own.out).workers
+    elif newcomer.is_first_machine(meeting):
+        here = run.with_default_workers(target, replace(own, workers=None), script).workers or 1
+        place = tuple(range(min(here, own.workers or here)))
+        size = None if has_size else here + 1
+    else:
+        size = newcomer.size_of_run(meeting, token, config.runtime.start_s)
+    least = own.min_workers or (None if has_size else 1)
+    return place, replace(own, workers=own.workers or size, min_workers=least)

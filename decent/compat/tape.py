@@ -75,7 +75,13 @@ _FIELDS_5 = _FIELDS_4 | {
 _MIX = "generation", "chunk", "terms", "asks", "sent_s", "delay_s", "busy_s", "cut"
 _FIELDS_7 = _FIELDS_5 | {"mix": ("src", "dst", "epoch", "to_epoch", "seq", *_MIX)}
 
-_LIMITS_5: dict[str, Any] = {
+_LIMITS_7: dict[str, Any] = {
+    "probes": False,
+    "lists_members": False,
+    "settles_in_turns": False,
+    "screens_gossip": False,
+}
+_LIMITS_5 = _LIMITS_7 | {
     "dense_from": math.inf,
     "holds_own_part": False,
     "overtime": 0.0,
@@ -86,7 +92,7 @@ _LIMITS_4 = _LIMITS_5 | {
     "corrects_drift": False,
     "has_collectors": False,
 }
-_LIMITS_3: dict[str, Any] = {"screens": False, "skips_silent": False}
+_LIMITS_3 = _LIMITS_7 | {"screens": False, "skips_silent": False}
 _LIMITS_2 = _LIMITS_3 | {"beats_per_answer": 1, "trees": 1, "calls_to_means": False}
 
 PROTOCOLS = {
@@ -94,8 +100,8 @@ PROTOCOLS = {
     3: Protocol(version=10, limits=_LIMITS_3, fields=_FIELDS_3),
     4: Protocol(version=11, limits=_LIMITS_4, fields=_FIELDS_4, has_earlier_step_sizes=True),
     5: Protocol(version=14, limits=_LIMITS_5, fields=_FIELDS_5, has_earlier_step_sizes=True),
-    6: Protocol(version=15, limits={}, fields=_FIELDS_5),
-    7: Protocol(version=18, limits={}, fields=_FIELDS_7),
+    6: Protocol(version=15, limits=_LIMITS_7, fields=_FIELDS_5),
+    7: Protocol(version=18, limits=_LIMITS_7, fields=_FIELDS_7),
 }
 """the earlier protocols, by format version"""
 

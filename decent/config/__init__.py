@@ -45,9 +45,12 @@ from decent.inputs import finder, numbers, toml, validation
 from decent.inputs import script as _script
 from decent.inputs.numbers import Amount, Count, Fraction, Positive, Rate, Spread, Whole
 from decent.inputs.script import Script
+from decent.topology.healing import HEALING_FAMILIES
 
 MAX_WORKERS = 65_535
 """workers of a run: as many as there are ports"""
+PLACES = 128
+"""workers at the same time to which a run can grow"""
 USUAL_RATE = 0.04
 """models that a worker sends per local step, unless the user or a short run asks for more"""
 LEAST_MODELS = 16
@@ -296,6 +299,8 @@ class SimulationTable(Strict, frozen=True):
     """Standard deviation of a link's log latency."""
     loss: Annotated[float, Meta(ge=0, lt=1)] = 0.0
     """Fraction of messages that are lost."""
+    churn: str | None = None
+    """File with the times at which machines join and are lost. It sets the number of workers."""
 
 
 class Config(Strict, frozen=True):
@@ -406,10 +411,10 @@ class Config(Strict, frozen=True):
 
     def with_arguments(self, arguments: Keys) -> Config:
         """Return a copy with the arguments of a script's `Gossip(...)` applied."""
-        # A run that may lack workers keeps its graph, which stays connected without them.
-        workers = (self.workers or 0) if self.runtime.min_workers is None else None
         keys = self._averaging_keys()
-        chosen = _averaging.with_gossip_arguments(keys, self.defaulted, arguments, workers)
+        chosen = _averaging.with_gossip_arguments(
+            keys, self.defaulted, arguments, self.workers or 0
+        )
         return msgspec.structs.replace(self, **self._fields_with(*chosen))
 
     def _check_record(self) -> None:
@@ -490,6 +495,23 @@ class Config(Strict, frozen=True):
         if self.work.shared == "auto":
             return averaging not in ("pairs", None) and not self.runtime.record
         return self.work.shared
+
+    @property
+    def heals(self) -> bool:
+        """Whether the graph closes its gaps. One that the user has named stays as it is."""
+        is_default = "topology.name" in self.defaulted and self.topology.name in HEALING_FAMILIES
+        return is_default and self.method.name == "network" and self.schedule.name != "never"
+
+    @property
+    def can_grow(self) -> bool:
+        """Whether more workers can join than the run begins with."""
+        return self.heals and self.averaging == "gossip" and self.workers != 1
+
+    @property
+    def places(self) -> int:
+        """How many worker numbers the run has."""
+        workers = self.workers or self.make_topology().n
+        return max(workers, PLACES) if self.can_grow else workers
 
     @property
     def apart(self) -> bool:
@@ -683,7 +705,7 @@ def _with_absolute_paths(data: dict[str, Any], home: Path) -> dict[str, Any]:
     topology = data.get("topology")
     if isinstance(topology, str):
         data["topology"] = {"name": topology}
-    for table, key in (("topology", "name"), ("script", "file")):
+    for table, key in (("topology", "name"), ("script", "file"), ("simulation", "churn")):
         inner = data.get(table)
         if not isinstance(inner, dict):
             continue

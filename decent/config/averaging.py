@@ -5,7 +5,8 @@
     "all", of the whole  complete, or        everyone, every = 10  diloco, momentum 0.5   int8
     model at intervals   exponential > 16
     "pairs"              ring                poisson               a2cid2                 exact
-    "gossip"             circulant           poisson               gossip                 sign
+    "gossip"             circulant, or       poisson               gossip                 sign
+                         rings > 64
     "once"               complete, or        poisson               gossip                 exact
                          circulant > 16
     "local-sgd"          complete, or        everyone, every = 10  gossip                 int8
@@ -59,6 +60,8 @@ OPTIONS_FOR_ALL: Keys = {"schedule.every": 10, "dynamics.momentum": 0.5}
 MOST_CONNECTED = 16
 """the largest run in which all workers are connected to each other, for whole means or "once\""""
 
+MOST_CIRCULANT = 64
+"""Beyond so many workers, two rings in different orders mix faster than a ring with chords."""
 RATES = ("topology.rate", "topology.models")
 OPTIONS_OF_CONTINUOUS = ("schedule.scale_lr", "schedule.correct_drift")
 OPTIONS_OF_MEANS = (
@@ -224,25 +227,26 @@ def default_graph(averaging: Averaging, workers: int | None) -> str:
         return "ring"
     if averaging != "gossip" and (workers or 0) <= MOST_CONNECTED:
         return "complete"
-    return "circulant" if works_on_edges(averaging) else "exponential"
+    if not works_on_edges(averaging):
+        return "exponential"
+    return "rings" if averaging == "gossip" and (workers or 0) > MOST_CIRCULANT else "circulant"
 
 
 def with_gossip_arguments(
-    keys: Keys, defaulted: Collection[str], arguments: Keys, workers: int | None = None
+    keys: Keys, defaulted: Collection[str], arguments: Keys, workers: int
 ) -> tuple[Keys, set[str]]:
     """Apply the arguments of a script's `Gossip(...)` to a run's averaging settings. Return the new
     settings, and the keys that still have defaults.
 
     If the script chooses the other averaging, the defaults of that one replace the defaults here.
-    The run keeps its graph, unless the script has one, or names one of `METHODS` and the number of
-    `workers` is given. Raises ConfigError if the arguments contradict a key that the user has set.
+    The run keeps its graph, unless the script has one, or names one of `METHODS`.
+    Raises ConfigError if the arguments contradict a key that the user has set.
     """
     replaced = {_table_of(key) for key in arguments}
     kept = {key: value for key, value in keys.items() if _table_of(key) not in replaced}
     own = {key: value for key, value in kept.items() if key not in defaulted}
     if arguments.get("averaging") in METHODS and arguments["averaging"] != keys["averaging"]:
-        graph = {"topology.name": keys["topology.name"]} if workers is None else {}
-        chosen = graph | own | arguments
+        chosen = own | arguments
         defaulted = chosen.keys() - own.keys() - arguments.keys()
         return fill_in_defaults(chosen, defaulted, workers, "network")
 

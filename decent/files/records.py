@@ -71,6 +71,27 @@ class SpeedupEstimate(TypedDict):
     """the run's time until the first step; missing after a resume or an earlier training"""
 
 
+class SamplesLeftOut(TypedDict):
+    """The `share` of an unchanged script's samples that nobody took, from `first_step` on."""
+
+    share: float
+    first_step: int
+
+
+class Account(TypedDict):
+    """What it has cost a run that workers were slow, came and went."""
+
+    samples_left_out: SamplesLeftOut | None
+    slowed_by: dict[str, float]
+    """worker → the share of their time for which the others have waited for it"""
+    cut_off_steps: dict[str, int]
+    """worker → its steps without a living neighbour"""
+    groups: int
+    """the most that a named graph has fallen into"""
+    members: list[tuple[float, int, int]]
+    """the seconds, the run's step and the number of workers, whenever that number changed"""
+
+
 class PartLimits(TypedDict, total=False):
     """The parts of a batch that a script can bear, as far as its failures have shown."""
 
@@ -225,6 +246,9 @@ class WorkerResult(TypedDict, total=False):
     samples_trained: int
     whole_because: str
     """why the workers have not divided the steps of a script without a Gossip"""
+    samples_left_out: SamplesLeftOut
+    waited_for: dict[str, float]
+    """worker → the share of this one's time for which it has waited for that"""
     stopped_by_script: bool
     """such a script has ended its training by itself, perhaps before the `planned` steps"""
     changed_after_merge: float
@@ -378,6 +402,7 @@ class Summary(TypedDict):
     """the workers in `merged_among` whose own models did not count"""
     held_out: NotRequired[HeldOut | None]
     """missing in files of earlier releases"""
+    account: NotRequired[Account]
     data_seen: NotRequired[float | None]
     """the least of the workers' figures; missing in files of earlier releases"""
     buffers: dict[str, dict[str, Any]]

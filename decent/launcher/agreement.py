@@ -251,7 +251,7 @@ class SettingsMatchCheck:
         self, config: Config, out: Path, here: Sequence[int], is_invited: bool = False
     ) -> None:
         self._terms = LaunchSettings.of(config, here)
-        self._workers = config.make_topology().n
+        self._workers = config.places
         self._files = RunFolder(out)
         self._here = here
         self._is_invited = is_invited

@@ -8,7 +8,7 @@ summary of the whole run, and an exit code that tells whether all of it succeede
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
@@ -20,6 +20,8 @@ from decent.files.run_folder import RunFolder
 from decent.files.writing import folder_lock
 from decent.launcher import driver, supervisor
 from decent.launcher.agreement import SettingsMatchCheck
+from decent.launcher.capacity import workers_for_gpus
+from decent.launcher.friends.newcomer import claim_workers
 from decent.launcher.machine.setup import MachineSetup
 from decent.launcher.machine.succession import next_run_name
 from decent.launcher.rendezvous import (
@@ -60,6 +62,7 @@ class AssignedWorkers:
     `token` is a secret that all machines of the run share. `host` is the address or network
     interface at which others reach this machine; by default it is found out. `may_start_over`: an
     interrupted run of which no machine has a checkpoint begins from scratch, in the same folder.
+    Without `workers`, the machine takes free numbers.
     """
 
     workers: tuple[int, ...]
@@ -74,21 +77,29 @@ class AssignedWorkers:
         """Start or resume this machine's workers in `out`; return the outcome of all machines."""
         topology = config.make_topology()
         for worker in self.workers:
-            if not 0 <= worker < topology.n:
+            if not 0 <= worker < config.places:
                 raise ConfigError(
-                    f"there is no worker {worker}: this run has workers 0 to {topology.n - 1}"
+                    f"there is no worker {worker}: this run has workers 0 to {config.places - 1}"
                 )
         config = self._with_reachable_host(config, topology)
         out.mkdir(parents=True, exist_ok=True)
         with folder_lock(out):
-            return self._launch(config, topology.n, out, on_status)
+            workers = self.workers
+            if not workers:
+                wanted = (
+                    workers_for_gpus(config.runtime.gpus_per_worker) if config.script.is_set else 1
+                )
+                workers = claim_workers(self.rendezvous, self.token, config, out, wanted)
+            is_founder = max(workers) < topology.n
+            own = replace(self, workers=workers, may_start_over=self.may_start_over and is_founder)
+            return own._launch(config, topology.n, out, on_status)
 
     def _launch(
         self, config: Config, workers: int, out: Path, on_status: supervisor.OnStatus
     ) -> Outcome:
         name = ""  # a new one tells a server that the run which it still knows is over
         if RunFolder(out).identity.exists():
-            name = next_run_name([read_unfinished_run(out).name], self.workers[0], workers)
+            name = next_run_name([read_unfinished_run(out).name], self.workers[0], config.places)
         stored = driver.read_models(config, out, self.workers)
         own = driver.own_machine(config, out)
         own.mark_waiting(stored, self.may_start_over)
@@ -114,6 +125,7 @@ class AssignedWorkers:
                 least=min(runtime.min_workers or workers, workers),
                 start_s=runtime.start_s,
                 apart=config.apart,
+                numbers=config.places,
             )
             connection = _Connection(rendezvous, agreement)
             outcome = driver.MachineDriver(setup, config, out, stored, connection, on_status).run()

@@ -88,7 +88,7 @@ def ask_to_leave(folder: Path, workers: Sequence[int] = ()) -> list[int]:
             remedy=f"choose from {', '.join(map(str, here))}",
         )
     leaving = sorted(workers or here)
-    if len(leaving) == config.make_topology().n:
+    if len(leaving) == max(config.make_topology().n, len(files.existing_workers())):
         raise ConfigError(
             "cannot let all workers leave: none would remain to continue the run",
             remedy="give --place with some of them, or stop the run with Ctrl-C",

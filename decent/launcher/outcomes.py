@@ -34,7 +34,7 @@ def outcome_of_all_machines(
     """
     own = {result["id"]: result for result in outcome["results"]}
     mirror.stop()
-    results = _published_results(out, workers, outcome["merged_among"])
+    results = _published_results(out, outcome["merged_among"])
     for me in own.keys() & results.keys():
         _add_late_findings(results[me], own[me])
     ordered = [result for _, result in sorted((own | results).items())]
@@ -93,9 +93,9 @@ def _is_final_result(file: Path, phase: int) -> bool:
     return is_final and result.get("phase", 1) == phase
 
 
-def _published_results(out: Path, workers: int, merged: Sequence[int]) -> dict[int, WorkerResult]:
+def _published_results(out: Path, merged: Sequence[int]) -> dict[int, WorkerResult]:
     """Return the results of the latest training, except those of workers that were refused."""
-    files = {me: RunFolder(out).worker(me).result for me in range(workers)}
+    files = {each.me: each.result for each in RunFolder(out).existing_workers()}
     found = {me: read_stored(file, "result") for me, file in files.items() if file.exists()}
     phase = max((each.get("phase", 1) for each in found.values()), default=1)
     return {

@@ -141,7 +141,7 @@ class Rendezvous:
             else:
                 break
         if response.refused:
-            raise self._wrong_token_error()
+            raise wrong_token_error(self.address)
         if response.occupied_by:
             workers = " or ".join(map(str, self._workers))
             place = make_printable(response.occupied_by.partition("#")[0])
@@ -180,13 +180,7 @@ class Rendezvous:
             )
         is_alone = mirror.heard_others and not mirror.heard_ours and 0 not in self._workers
         if is_alone or self._first.refused:
-            raise self._wrong_token_error()
-
-    def _wrong_token_error(self) -> ConfigError:
-        return ConfigError(
-            f"the machines at {self.address} have another token than this one",
-            remedy="set DECENT_TOKEN to the same text on all machines of the run",
-        )
+            raise wrong_token_error(self.address)
 
     def _no_answer_error(self, patience_s: float) -> RuntimeFault:
         if 0 in self._workers:
@@ -203,6 +197,13 @@ class Rendezvous:
             f"the rendezvous server {self.address} has not answered for {patience_s:.0f} s. "
             f"{remedy}"
         )
+
+
+def wrong_token_error(address: RendezvousAddress) -> ConfigError:
+    return ConfigError(
+        f"the machines at {address} have another token than this one",
+        remedy="set DECENT_TOKEN to the same text on all machines of the run",
+    )
 
 
 def own_address_towards(host: str) -> str:

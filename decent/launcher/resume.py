@@ -22,7 +22,7 @@ import msgspec
 from decent import compat
 from decent import config as configs
 from decent.compat.run import with_script
-from decent.config import NAMED, Config, Strict
+from decent.config import NAMED, PLACES, Config, Strict
 from decent.errors import ConfigError, DamagedFile
 from decent.files import digests
 from decent.files.run_folder import RunFolder
@@ -44,7 +44,7 @@ FIXED = ("runtime.chunk_kib", "runtime.ledger")
 """settings in these tables that must not change"""
 METHOD_KEYS = ("averaging", "dynamics.name", "exchange.codec", "schedule.name", "topology.name")
 """keys whose defaults have changed between releases"""
-NOT_STORED = ("script", "chunk_kib", "spans", "returning", "damaged", "shared_name")
+NOT_STORED = ("script", "chunk_kib", "spans", "returning", "running", "damaged", "shared_name")
 """fields of `RunRecord` that `run.json` does not have"""
 
 
@@ -108,6 +108,8 @@ class RunRecord(Strict, frozen=True):
     """messages about damaged checkpoints that are skipped"""
     shared_name: str = ""
     """name of the run that several machines have agreed on"""
+    running: tuple[int, ...] = ()
+    """the workers with which it resumes, unless they are those that it began with"""
 
     @classmethod
     def new(cls, config: Config, out: Path) -> RunRecord:
@@ -282,12 +284,16 @@ def _is_run_finished(out: Path) -> bool:
     return summary.get("interrupted") is False and summary.get("faults") == []
 
 
-def prepare_resume(out: Path, restarts: int = 0, told: bool = False) -> RunRecord:
+def prepare_resume(
+    out: Path, restarts: int = 0, told: bool = False, workers: int | None = None
+) -> RunRecord:
     """Return the run in `out` with the checkpoints at which its workers resume.
 
     If `restarts` is not 0, workers without a checkpoint may rejoin the others with a neighbour's
     model. So do workers whose checkpoints are far older than the others'. Workers that train apart
     may always start from scratch. Writes nothing, and imports nothing that the folder names.
+
+    A run that can grow needs no `restarts` for that, and may go on with more or fewer `workers`.
 
     With `told`, workers on other machines count with the checkpoints that they have listed in
     `out`. Their files cannot be compared, so the newest checkpoints that fit together are used.
@@ -311,11 +317,19 @@ def prepare_resume(out: Path, restarts: int = 0, told: bool = False) -> RunRecor
             f"{topology_workers}",
             remedy="undo what was changed since the run began",
         )
+    if workers not in (None, run.workers) and not (
+        config.can_grow and workers in range(1, config.places + 1)
+    ):
+        raise ConfigError(
+            f"--resume {out}: this run of {run.workers} workers cannot go on with -n {workers}",
+            remedy="leave out -n. Only a run with --averaging gossip and its default graph can "
+            f"change its size, to at most {PLACES}",
+        )
     damaged: list[str] = []
     if told:
         spans = _points_of_all_machines(out, run, damaged)
     else:
-        spans = checkpoint_files.resume_points(out, run.workers, run.group_size, damaged)
+        spans = checkpoint_files.resume_points(out, config.places, run.group_size, damaged)
     if not spans:
         what = "all checkpoints are damaged" if damaged else "this run has no checkpoint"
         raise ConfigError(
@@ -323,17 +337,22 @@ def prepare_resume(out: Path, restarts: int = 0, told: bool = False) -> RunRecor
             remedy="start a new run; decent launch --checkpoint-every N takes checkpoints",
         )
     missing = [worker for worker in range(run.workers) if worker not in spans]
-    if missing and not restarts and not run.apart:
+    if missing and not (restarts or run.apart or config.can_grow):
         raise ConfigError(
             "; ".join([*damaged, f"--resume {out}: {_describe_missing_checkpoints(missing)}"]),
             remedy="add --restarts 1 to let them rejoin with a neighbour's model",
         )
     if run.group_size > 1 and not told:
-        spans = _prefer_recent_checkpoints(out, run, spans)
+        spans = _prefer_recent_checkpoints(out, run, spans, config.places)
+    numbers = sorted(range(config.places), key=lambda worker: worker not in spans)
+    running = sorted(numbers[: workers or max(run.workers, len(spans))])
     run = msgspec.structs.replace(
         run,
         resumed=run.resumed + 1,
         spans=spans,
+        running=()
+        if running == [*range(run.workers)] and max(spans) < run.workers
+        else tuple(running),
         damaged=tuple(damaged),
         location=folder_identity(out),
     )
@@ -356,7 +375,7 @@ def _points_of_all_machines(
 
 
 def _prefer_recent_checkpoints(
-    out: Path, run: RunRecord, spans: dict[int, CheckpointSpan]
+    out: Path, run: RunRecord, spans: dict[int, CheckpointSpan], places: int
 ) -> dict[int, CheckpointSpan]:
     """Return the checkpoints to resume from: `spans`, or newer ones if `spans` are far behind.
 
@@ -364,7 +383,7 @@ def _prefer_recent_checkpoints(
     """
     if all(span == run.checkpoints(out, me).spans()[-1] for me, span in spans.items()):
         return spans
-    recent = read_stored(out, run.name, range(run.workers), run.group_size, []).spans
+    recent = read_stored(out, run.name, range(places), run.group_size, []).spans
     return checkpoints_in_cut(recent, best_cut(recent))
 
 
@@ -438,12 +457,26 @@ def with_stored_method(out: Path, config: Config) -> Config:
     An earlier release had other defaults, and its command has to continue its run.
     """
     path = RunFolder(out).identity
-    if not path.is_file() or read_json(path, dict[str, Any]).get(compat.KEY) == compat.FORMAT:
+    if not path.is_file():
         return config
+    if read_json(path, dict[str, Any]).get(compat.KEY) == compat.FORMAT:
+        return with_stored_graph(out, config)
     stored = read_configuration(out)
     names = {key.partition(".")[0] for key in config.defaulted if key in METHOD_KEYS}
     parts = {name: getattr(stored, name) for name in names}
     return msgspec.structs.replace(config, **parts, defaulted=stored.defaulted)
+
+
+def with_stored_graph(out: Path, config: Config) -> Config:
+    """Return `config` with the graph of the run in `out`, if both have their release's default."""
+    stored = read_configuration(out)
+    if (
+        "topology.name" in {*config.defaulted} & {*stored.defaulted}
+        and config.averaging == stored.averaging
+    ):
+        graph = msgspec.structs.replace(config.topology, name=stored.topology.name)
+        return msgspec.structs.replace(config, topology=graph)
+    return config
 
 
 def check_same_run(out: Path, config: Config) -> None:

@@ -12,7 +12,7 @@ import math
 import os
 import shutil
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
 import msgspec
@@ -72,6 +72,13 @@ class StartStopControl:
         """Return whether the workers have to stop as after Ctrl-C."""
         return False
 
+    def absent_at_start(self) -> Collection[int]:
+        """Return the workers that are not started with the others."""
+        return ()
+
+    def change_workers(self, supervisor: Supervisor) -> None:
+        """End or add workers. This is called several times a second."""
+
 
 def launch(
     config: Config,
@@ -100,8 +107,9 @@ def launch(
     secret_arguments.reveal(config)  # raises before anything is written
     check_not_simulated(config)
     topology = config.make_topology()
+    here = here or (resume.running if resume else ())
     workers = here or range(topology.n)
-    most_neighbours = max(len(topology.neighbours(worker)) for worker in workers)
+    most_neighbours = max(len(topology.neighbours(worker % topology.n)) for worker in workers)
     check_capacity(len(workers), most_neighbours, config.apart)
     if config.script.is_set:
         warn_of_shared_gpus(len(workers), config.runtime.gpus_per_worker)
@@ -118,8 +126,9 @@ def launch(
         supervisor = Supervisor(config, out, run, origin_s, here)
         on_status = on_status or (lambda statuses: None)
         try:
-            supervisor.start()
-            supervisor.watch(on_status, control or StartStopControl())
+            control = control or StartStopControl()
+            supervisor.start(control.absent_at_start())
+            supervisor.watch(on_status, control)
         except KeyboardInterrupt:
             interrupted = True
             supervisor.interrupt(on_status)
@@ -148,7 +157,7 @@ class Supervisor:
         self, config: Config, out: Path, run: RunRecord, origin_s: float, here: Sequence[int] = ()
     ) -> None:
         self.config = msgspec.structs.replace(config, workers=run.workers)
-        if config.runtime.min_workers == 1:  # then a worker may also train and end alone
+        if 1 in (config.runtime.min_workers, len(run.running)):  # then it may train and end alone
             merge = msgspec.structs.replace(config.merge, alone=True)
             self.config = msgspec.structs.replace(self.config, merge=merge)
         self.out = out
@@ -179,15 +188,32 @@ class Supervisor:
         self._ready_s: float | None = None  # when all workers of this machine were first ready
         self._merged = set[int]()  # workers in the merged model, as a worker that is done reports
 
-    def start(self) -> None:
-        """Start the fork server and all workers of this machine."""
+    def start(self, absent: Collection[int] = ()) -> None:
+        """Start the fork server and the workers of this machine, except the `absent` ones."""
         hidden.clear(self.processes[0].folder.log_copies)  # they may come from anyone
         prepare()
+        if self._run.running:
+            known = {*range(self._run.workers), *Endpoints(self.out).workers()}
+            absent = known - {*self._run.running}
+        for worker in absent:
+            Endpoints(self.out).publish(worker, Endpoint(gone=NOT_STARTED))
         for process in self.processes:
             worker = process.worker
+            if worker in absent:
+                process.status["state"] = "left"
+                continue
             self._start_worker(
                 process, self._run.spans.get(worker), self._run.rejoins_without_checkpoint(worker)
             )
+
+    def start_again(self, process: WorkerProcess, span: CheckpointSpan | None = None) -> None:
+        """Start a new process for a worker that has ended, while the others go on."""
+        digests.remove_with_digest(process.folder.result)
+        process.status.pop("result", None)
+        process.status.pop("error", None)
+        process.status.pop("own_steps", None)  # the new process counts its own
+        process.rejoining = not self._run.apart
+        self._start_worker(process, span, rejoins=process.rejoining)
 
     def _start_worker(
         self, process: WorkerProcess, span: CheckpointSpan | None, rejoins: bool
@@ -234,6 +260,7 @@ class Supervisor:
                 code = process.child.exitcode
                 if code is not None:
                     self._handle_exit(process, code)
+            control.change_workers(self)
             self._unseen.check()
             self._report_absent_workers()
             self._record_early_exits()
@@ -437,7 +464,9 @@ class Supervisor:
         if kind != "NoOtherWorker":
             return False
         failed = {fault["worker"] for fault in self.faults}
-        return failed.issuperset(self.config.make_topology().neighbours(process.worker))
+        return failed.issuperset(
+            self.config.make_topology().neighbours(process.worker % self._run.workers)
+        )
 
     def _start_with_other_parts(self, process: WorkerProcess) -> None:
         """Restart a worker whose script has failed on its part of a batch."""
@@ -475,13 +504,8 @@ class Supervisor:
             or self._is_past_first_phase(process)
         ):
             return False
-        digests.remove_with_digest(process.folder.result)
-        process.status.pop("result", None)
-        process.status.pop("error", None)
-        process.status.pop("own_steps", None)  # the new process counts its own
         process.restarts_left -= 1
-        process.rejoining = not apart
-        self._start_worker(process, span, rejoins=not apart)
+        self.start_again(process, span)
         return True
 
     def restore_logs(self) -> None:

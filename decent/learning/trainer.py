@@ -82,7 +82,7 @@ class Trainer:
         self.parts = 1 if recipe is None else count_micro_batches(batch_size, recipe.micro_batch)
         """the number of micro-batches in a batch"""
         self._name = named[-1] if named else f"worker {worker}"
-        self._data = worker_dataset(task, worker, workers)
+        self._data = worker_dataset(task, worker % workers, workers)  # a run may have grown
         self.samples = len(self._data)  # type: ignore[arg-type]
         self._start_batches(drawn=0)
         self._around_update = getattr(task, "around_update", nullcontext)

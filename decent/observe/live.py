@@ -276,7 +276,9 @@ class LiveView:
 
     def _name(self, status: Status) -> str:
         worker = status.get("worker", 0)
-        return status.get("name") or (self._names[worker] if self._names else str(worker))
+        return status.get("name") or (
+            self._names[worker] if worker < len(self._names or ()) else str(worker)
+        )
 
     def _row(self, status: Status) -> list[RenderableType]:
         state = status.get("state", STATES[0])

@@ -33,6 +33,7 @@ from decent.observe.formatting import (
 from decent.observe.method import describe_method, has_plain_view
 from decent.observe.sites import has_metrics, held_out_table, metrics_table, sites_table
 from decent.observe.summary import describe_faults, known_workers
+from decent.observe.terminal.account import describe_account
 from decent.runtime.shared.waiting import format_duration
 
 Columns = dict[str, Callable[[WorkerSummary], str]]
@@ -76,7 +77,12 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
     if ideal:
         parts.append(Padding(describe_final_metrics(ideal), (1, 0, 0, 0)))
     work = "" if is_plain else describe_work(summary)
-    for line in (work, describe_adapters(summary), describe_relayed(summary)):
+    for line in (
+        describe_account(summary),
+        work,
+        describe_adapters(summary),
+        describe_relayed(summary),
+    ):
         if line:
             parts.append(Text(f"\n{line}", "dim"))
     if summary["interrupted"]:

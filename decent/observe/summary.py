@@ -52,6 +52,7 @@ from decent.merge import sets
 from decent.observe import changes, contribution, sooner
 from decent.observe.formatting import format_count, format_workers
 from decent.observe.method import planned_method
+from decent.observe.terminal.account import account_for, warn_of_losses
 from decent.observe.unmerged import how_to_merge
 from decent.topology import Topology
 from decent.topology.summary import summarise_topology
@@ -89,7 +90,7 @@ def summarise(
     alive = results.keys() - {fault["worker"] for fault in faults}
     members = [
         _summarise_worker(me, topology.name(me), me in alive, results.get(me, {}))
-        for me in range(topology.n)
+        for me in range(max([topology.n - 1, *results]) + 1)
     ]
     buffers = outcome.get("buffers")
     if not buffers:  # each worker has reported them
@@ -101,6 +102,10 @@ def summarise(
     if method["codec"] != "sign":  # whose rates are only upper bounds
         notices += _exchange_rate_warning(outcome, graph)
     notices += contribution.warn_of_rare_exchanges(_reported_results(outcome), method)
+    account = account_for(_reported_results(outcome))
+    notices += warn_of_losses(
+        account, max((each.get("steps") or 0 for each in results.values()), default=0)
+    )
     summary: Summary = {
         "decent": VERSION,
         "environment": describe_environment(),
@@ -124,6 +129,7 @@ def summarise(
         "data_seen": min(
             (each["data_seen"] for each in results.values() if "data_seen" in each), default=None
         ),
+        "account": account,
         "buffers": dict(buffers),
         "wall_s": outcome.get("wall_s"),
         "faults": faults,
@@ -167,7 +173,11 @@ def read_summary(path: Path) -> Summary:
 def known_workers(summary: Summary) -> list[WorkerSummary]:
     """Return the summary's workers, except unused slots and remote workers without a result."""
     if "machines" not in summary:
-        return summary["workers"]
+        failed = {fault["worker"] for fault in summary["faults"]}
+        started = [
+            each for each in summary["workers"] if each["steps"] is not None or each["id"] in failed
+        ]
+        return started or summary["workers"]
     return [each for each in summary["workers"] if each["ended"] is not None]
 
 

@@ -47,7 +47,7 @@ class World:
 
     me: int = 0
     n: int = 0
-    """the number of workers; 0: the configuration has it"""
+    """the run's workers at its start; later ones have `me` ≥ `n`; 0: see the configuration"""
     run: str = "alone"
     folder: Path | None = None
     config: Config = field(default_factory=Config)

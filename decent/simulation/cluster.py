@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 import itertools
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
@@ -35,6 +35,7 @@ RETRY_S = 0.1
 """Seconds after which a worker that could not take its next step tries again."""
 TICK_S = 1e-9
 """The shortest sleep of a worker, so that virtual time always advances, in spite of rounding."""
+ABSENT = "its machine is not there"
 ALL_LINES = 2**62
 """For `make`: the new worker keeps all lines of the ledger."""
 
@@ -100,7 +101,8 @@ class Cluster:
 
     `learner` takes the local steps of each worker, as many as the worker has planned; then the
     worker takes part in the merge with its weight. Without a learner there are contacts, but no
-    gradients. With `shares_progress`, slow workers skip steps, so that all end together.
+    gradients. With `shares_progress`, slow workers skip steps, so that all end together. The
+    `absent` workers are not started.
 
     `make(me, epoch, lines)` returns a new worker for one that restarts. `lines` is None, or the
     number of lines of the ledger to keep if the new worker will be restored from a checkpoint.
@@ -128,12 +130,14 @@ class Cluster:
         shares_progress: bool = False,
         on_progress: Callable[[Worker], object] = lambda worker: None,
         encodes_heartbeats: bool = True,
+        absent: Collection[int] = (),
     ) -> None:
         self._on_progress = on_progress
         self._not_encoded = () if encodes_heartbeats else (m.Beat, m.DeadWorkers)
         self._shares_progress = shares_progress
         self._followers: dict[int, CatchUpPolicy] = {}
         self.workers = {worker.me: worker for worker in workers}
+        self._downloading: set[int] = set()
         self._make = make
         self.network = network
         self.learner = learner
@@ -152,15 +156,24 @@ class Cluster:
         self._order = itertools.count()
         self._wake_s = dict.fromkeys(self.workers, math.inf)
         self._held: dict[int, list[Callable[[], None]]] = {}  # events of paused workers
-        paces = paces or [Pace()] * len(self.workers)
-        self._durations = {me: paces[me].durations(stream(seed, "pace", me)) for me in self.workers}
+        self._paces = paces or [Pace()]
+        self._seed = seed
+        self._durations: dict[int, Iterator[float]] = {}
         for fault in faults:
             self.at(fault.at_s, lambda fault=fault: fault.act(self))  # type: ignore[misc]
-        for worker in self.workers.values():
-            self._start_worker(worker)
+        for me in absent:
+            self.kill(me, ABSENT)
+        for me in self.alive:
+            self._start_worker(self.workers[me])
+            for other in absent:  # as its launcher would
+                self.workers[me].membership.on_end(other, ABSENT)
 
     def _start_worker(self, worker: Worker) -> None:
-        self._followers[worker.me] = CatchUpPolicy()
+        me = worker.me
+        if me not in self._durations:
+            pace = self._paces[me % len(self._paces)]
+            self._durations[me] = pace.durations(stream(self._seed, "pace", me))
+        self._followers[me] = CatchUpPolicy()
         worker.start(self.now_s)
         self._after_event(worker)
         self._schedule_next_step(worker)
@@ -232,11 +245,20 @@ class Cluster:
         return chosen
 
     def rejoin(self, me: int) -> None:
-        """Start a new process for the worker, from its latest checkpoint or a neighbour's model."""
-        self._replace_worker(me, self.workers[me].context.epoch + 1, ALL_LINES)
-        tree = self.saved[me][-1] if self.saved[me] else None
-        self.workers[me].rejoin(tree, self.now_s)
-        self._start_worker(self.workers[me])
+        """Start a new process for the worker, from its latest checkpoint or a neighbour's model.
+
+        In a run that can grow, it may be the first with its number.
+        """
+        former = self.workers.get(me)
+        self._replace_worker(me, former.context.epoch + 1 if former else 0, ALL_LINES)
+        saved = self.saved.setdefault(me, [])
+        worker = self.workers[me]
+        worker.rejoin(saved[-1] if saved else None, self.now_s)
+        for other in (self.workers[each] for each in self.alive if each != me):
+            if worker.overlay and other.overlay:  # as their launchers would
+                worker.overlay.introduce(other.me)
+                other.overlay.introduce(me)
+        self._start_worker(worker)
 
     def _replace_worker(self, me: int, epoch: int, lines: int | None = None) -> None:
         """Make a new worker in place of the old one, without starting it."""
@@ -280,9 +302,13 @@ class Cluster:
             step = follower.next_step(
                 progress.step, planned, progress.leader_progress(), self.now_s
             )
+            if worker.me in self._downloading:
+                self._downloading.remove(worker.me)
+                step = progress.step_to_join_at()
             progress.training = replace(progress.training, ahead=step - worker.context.clock.steps)
         self._on_progress(worker)
         if worker.joining:  # it has no parameters yet
+            self._downloading.add(worker.me)
             self.at(
                 self.now_s + RETRY_S, lambda: self._act_if_alive(worker, self._schedule_next_step)
             )
@@ -292,7 +318,7 @@ class Cluster:
             self.at(self.now_s + duration_s, lambda: self._act_if_alive(worker, self._take_step))
         elif planned and progress.step >= planned and self.merging:
             vector = worker.slots.array[0]
-            weight = self.weights[worker.me]
+            weight = self.weights[worker.me % len(self.weights)]
             self.merges[worker.me] = worker.reduce(0, vector, weight, self.now_s)
 
     def _take_step(self, worker: Worker) -> None:

@@ -2,8 +2,8 @@
 
 A message of B bytes from i to j is sent when the link is free, takes B/bandwidth to send, and then
 the link's latency to arrive. Heartbeats and receipts have a connection of their own and do not
-queue. Every random choice is drawn from a stream named by the link, so a run is the same to the bit
-for the same seed.
+queue, nor does the greeting on a new one. Every random choice is drawn from a stream named by the
+link, so a run is the same to the bit for the same seed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import numpy as np
 from decent.schedule import stream
 from decent.topology import Link, Topology
 from decent.worker import Packet
-from decent.worker.wire.messages import SideChannel, checksum
+from decent.worker.wire.messages import Hello, SideChannel, checksum
 
 HEADER_BYTES = 100
 """The approximate size of a header on the wire."""
@@ -93,7 +93,7 @@ class Network:
         for queue, bps in (uplink, (pair, bandwidth), *self.bottlenecks(*pair)):
             if bps is None:
                 continue
-            if isinstance(packet.message, SideChannel):
+            if isinstance(packet.message, (*SideChannel, Hello)):
                 sent_s += 8 * size / bps
             else:
                 sent_s = max(sent_s, self._free_s.get(queue, 0.0)) + 8 * size / bps

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
@@ -20,6 +20,7 @@ from decent.errors import RuntimeFault
 from decent.files.journal import Journal
 from decent.files.records import Fault, HeldOut, Outcome, Status, WorkerResult
 from decent.files.run_folder import RunFolder, WorkerFolder
+from decent.inputs.churn import read_churn
 from decent.learning import Trainer
 from decent.learning.curve_budget import AUTO_RECORDS, affordable_points
 from decent.learning.fingerprint import declared_fingerprint
@@ -39,7 +40,8 @@ from decent.model.vector import (
     load_vector,
     to_vector,
 )
-from decent.simulation.cluster import Cluster, step_durations
+from decent.simulation.churn import ChurnReplay
+from decent.simulation.cluster import ABSENT, Cluster, step_durations
 from decent.simulation.network import Network
 from decent.simulation.simulated_run import Costs, SimulatedRun, Watch
 from decent.topology import Link
@@ -81,7 +83,8 @@ class NetworkRun(SimulatedRun):
         self._start_point_s = 0.0  # the processor time of the curve's first point
         self._began_s = 0.0  # the processor time when training began
         self._may_record_less = asked == "auto"
-        self._journals: list[Journal] = []
+        self._hooks = [ExitStack() for _ in range(n)]  # of each worker on its optimizer
+        self._journals: dict[Path | None, Journal] = {}
         self._folders: list[WorkerFolder | None] = [None] * n
         if out is not None:
             self._folders = [RunFolder(out).worker(me) for me in range(n)]
@@ -106,6 +109,7 @@ class NetworkRun(SimulatedRun):
         check_works_over_network(merge)
         weights = [merge.weight(trainer.samples) for trainer in self.trainers]
         self.weights = torch.tensor(weights, dtype=torch.float64)
+        churn = read_churn(Path(config.simulation.churn)) if config.simulation.churn else None
         self.cluster = Cluster(
             [self._make_worker(me) for me in range(n)],
             self._make_network(),
@@ -116,7 +120,17 @@ class NetworkRun(SimulatedRun):
             shares_progress=config.shares_progress,
             on_progress=self._count_progress,
             encodes_heartbeats=False,  # they are most of the messages of a large run
+            make=self._replace_machine,
+            absent=churn.absent_at_start if churn else (),
         )
+        self._replay = ChurnReplay(self.cluster, churn) if churn else None
+
+    def _replace_machine(self, me: int, epoch: int, lines: int | None) -> Worker:
+        """Return worker `me` on a new machine, which has nothing of the one before."""
+        self._hooks[me].close()
+        self.trainers[me].optimizer.state.clear()
+        self.losses[me] = math.nan
+        return self._make_worker(me, epoch)
 
     def _make_network(self) -> Network:
         """Build the simulated network, with default latency and bandwidth from `[simulation]`."""
@@ -127,11 +141,11 @@ class NetworkRun(SimulatedRun):
 
     def _open_journal(self, path: Path | None) -> Journal:
         """Open a journal, which is closed at the end. Without a `path` it writes nothing."""
-        journal = Journal(path)
-        self._journals.append(journal)
-        return journal
+        if path not in self._journals:
+            self._journals[path] = Journal(path)
+        return self._journals[path]
 
-    def _make_worker(self, me: int) -> Worker:
+    def _make_worker(self, me: int, epoch: int = 0) -> Worker:
         """Create a worker whose parameter vector shares memory with its trainer's model."""
         config = self.config
         trainer = self.trainers[me]
@@ -146,7 +160,7 @@ class NetworkRun(SimulatedRun):
         if folder is not None and config.runtime.trace:
             trace = folder.trace
         if folder is not None and config.runtime.ledger is not False:
-            ledger = Ledger(self._open_journal(folder.ledger), config.seed)  # of all chunks
+            ledger = Ledger(self._open_journal(folder.ledger), config.seed, resumed=epoch > 0)
         settings = replace(
             configured.run_settings(config, layout.numel, vector.dtype.itemsize, links_modelled),
             run="simulation",
@@ -161,20 +175,22 @@ class NetworkRun(SimulatedRun):
             config.make_schedule(),
             vector,
             settings,
-            Driver(record=self._open_journal(trace), ledger=ledger),
+            Driver(epoch, record=self._open_journal(trace), ledger=ledger),
         )
         rates = ScaledRates([trainer.optimizer], lambda: worker.progress)
+        self._hooks[me].callback(rates.close)
         worker.context.set_lr_factor = rates.set_factor
         worker.means.weight = float(self.weights[me])
         worker.run_progress.training = Training(config.steps, data=declared_fingerprint(config, me))
         if worker.slots.system.residual.any():
-            trainer.optimizer.register_step_pre_hook(
+            hook = trainer.optimizer.register_step_pre_hook(
                 lambda *_: add_residual(
                     learnable_parameters(trainer.model).values(),
                     layout.parts(vector),
                     worker.slots.system.relative.residual.tolist(),
                 )
             )
+            self._hooks[me].callback(hook.remove)
         return worker
 
     def _train_step(self, worker: Worker) -> None:
@@ -225,10 +241,10 @@ class NetworkRun(SimulatedRun):
             self._record_due_points()
 
     def _record_due_points(self) -> None:
-        """Record at even shares of all workers' steps. The last point follows the last step."""
+        """Record at even shares of the living workers' steps, and last after all of them."""
         down = self.cluster.down
-        planned = self.n * self.config.steps
-        done = self._all_steps + sum(self.config.steps - self._steps[me] for me in down)
+        planned = (self.n - len(down)) * self.config.steps
+        done = self._all_steps - sum(self._steps[me] for me in down)
         while len(down) < self.n and len(self.curve) <= self.records:
             if done * self.records < planned * len(self.curve):
                 return
@@ -251,8 +267,9 @@ class NetworkRun(SimulatedRun):
 
     @property
     def alive(self) -> Sequence[int]:
-        """The workers that have not failed."""
-        return self.cluster.alive
+        """The workers that have a model, and have not failed."""
+        alive = self.cluster.alive
+        return [me for me in alive if not self.cluster.workers[me].joining] or alive
 
     def costs(self) -> Costs:
         """Return the costs so far; a mean over all workers is n − 1 exchanges."""
@@ -326,7 +343,11 @@ class NetworkRun(SimulatedRun):
 
     def results(self) -> list[WorkerResult]:
         """Return the results of all workers, measured on their own models before the merge."""
-        return [self._write_result(me, writer) for me, writer in enumerate(self.writers)]
+        return [
+            self._write_result(me, writer)
+            for me, writer in enumerate(self.writers)
+            if self.cluster.down.get(me) != ABSENT
+        ]
 
     def _write_result(self, me: int, writer: ResultWriter) -> WorkerResult:
         trainer = self.trainers[me]
@@ -402,8 +423,14 @@ class NetworkRun(SimulatedRun):
         faults: list[Fault] = [
             {"worker": me, "at_s": round(self.cluster.died_s[me], 3), "what": cause}
             for me, cause in self.cluster.down.items()
+            if cause != ABSENT
         ]
         outcome: Outcome = {**super().details(), "faults": faults}
+        if self._replay and self._replay.unused:
+            outcome["notices"] = [
+                f"the run ended before the last {self._replay.unused} lines of the trace. To "
+                "replay all, raise steps or simulation.step_s"
+            ]
         if self.held_out is not None:
             outcome["held_out"] = self.held_out
         return outcome
@@ -411,5 +438,5 @@ class NetworkRun(SimulatedRun):
     def close(self) -> None:
         """Finish the workers' audit logs, and close all files."""
         self.cluster.close()
-        for journal in self._journals:
+        for journal in self._journals.values():
             journal.close()

@@ -37,6 +37,7 @@ OF_PROTOCOL = (
     "exchange.clip",
     "exchange.max_open",
     "simulation.momentum",
+    "simulation.churn",
 )
 """keys of the workers' protocol, which ideal and round-based methods do not run"""
 RUNTIME_OF_NETWORK = (

@@ -13,6 +13,7 @@ edges per worker, it calls `_require_few_edges` before it creates any.
 
 from __future__ import annotations
 
+import hashlib
 import inspect
 import math
 from collections.abc import Callable, Iterable, Mapping
@@ -34,6 +35,8 @@ MAX_PAIRWISE = 200_000
 """Workers of a family that tests every pair of them, which then takes minutes."""
 KEYS = ("name", "rounds", "rate", "seed")
 """Keys of the table `topology` in a configuration that are not options of a family."""
+COMPLETE_UP_TO = 5
+"""So many workers are all joined to each other, if each may have four neighbours."""
 
 
 def families() -> dict[str, str]:
@@ -214,13 +217,13 @@ def exponential(n: int) -> Iterable[Edge]:
 
 def circulant(n: int) -> Iterable[Edge]:
     """a ring with chords from i to i + s, for the s that mixes fastest; at most 4 neighbours"""
-    if n <= 5:
+    if n <= COMPLETE_UP_TO:
         return complete(n)
-    chord = _best_chord(n)
+    chord = best_chord(n)
     return ((i, (i + step) % n) for i in range(n) for step in (1, chord))
 
 
-def _best_chord(n: int) -> int:
+def best_chord(n: int) -> int:
     """Return the least s, 1 < s < n/2, that gives a ring with chords the largest spectral gap.
 
     The Laplacian has the eigenvalues 4·sin²(πk/n) + 4·sin²(πks/n), and the gap is the least with
@@ -240,6 +243,19 @@ def _best_chord(n: int) -> int:
         before, now = now, before - before[1] // now[1] * now
     # Equal gaps differ by rounding, and all machines have to choose the same graph.
     return int(chords[np.argmax(gaps >= gaps.max() * (1 - 1e-9))])
+
+
+def rings(n: int) -> Iterable[Edge]:
+    """two rings, one of them in a scattered order; at most 4 neighbours"""
+    if n <= COMPLETE_UP_TO:
+        return complete(n)
+    orders = range(n), sorted(range(n), key=scattered)
+    return ((order[k - 1], order[k]) for order in orders for k in range(n))
+
+
+def scattered(worker: int, ring: int = 1) -> int:
+    """Return a number that looks random, and is the same on all machines and in all versions."""
+    return int.from_bytes(hashlib.blake2b(f"{ring}/{worker}".encode(), digest_size=8).digest())
 
 
 def tree(n: int) -> Iterable[Edge]:
@@ -333,6 +349,7 @@ FAMILIES: dict[str, Callable[..., Iterable[Edge]]] = {
         hypercube,
         exponential,
         circulant,
+        rings,
         tree,
         barbell,
         lollipop,

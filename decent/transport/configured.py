@@ -66,6 +66,8 @@ def run_settings(config: Config, values: int, itemsize: int, remote: bool) -> Ru
         limits=limits(config, values, itemsize, remote),
         codec=codecs.get(**msgspec.structs.asdict(config.exchange)),
         merges_at_rest=config.merge.of == "rest",
+        heals=config.heals,
+        shares_progress=config.shares_progress and config.method.name == "network",
     )
 
 
@@ -84,7 +86,7 @@ def limits(config: Config, values: int, itemsize: int, remote: bool) -> Limits:
         max_open=exchange.max_open,
         weighs_by_speed=config.shares_progress_with("all"),
         merges_whole=values * itemsize <= WHOLE_MERGE_BYTES[remote],
-        alone=config.merge.alone,
+        alone=config.merge.alone or config.simulation.churn is not None,
         start_s=runtime.start_s,
         silent_s=runtime.silent_s,
         dead_s=runtime.dead_s,

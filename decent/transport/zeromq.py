@@ -138,7 +138,7 @@ class ZeroMQ:
     def dial(self, peer: int, address: str, key: str | None = None) -> None:
         """Connect to `peer`, which has to own the public key `key` if we encrypt. ZeroMQ tries
         again until it succeeds. Raises ConfigError if the address or the key is invalid."""
-        self._hang_up(peer)
+        self.hang_up(peer)
         self._answering.discard(peer)
         self._endpoints[peer] = address, key
         try:
@@ -151,7 +151,7 @@ class ZeroMQ:
                 "topology's file",
             ) from None
 
-    def _hang_up(self, peer: int) -> None:
+    def hang_up(self, peer: int) -> None:
         """Close our connections to `peer`, if there are any. Messages that wait are dropped."""
         self._handshakes.forget(peer)
         self._endpoints.pop(peer, None)

@@ -38,7 +38,7 @@ from decent.worker.wire import messages as m
 
 MAX_WAITING = 64
 """messages that may wait for a checkpoint; further ones are dropped, and the peer repeats them"""
-SHARED_PARTS = "peers", "exchanges", "means", "ledger"
+SHARED_PARTS = "members", "peers", "exchanges", "means", "ledger"
 """parts about open exchanges and means, which a worker with a new epoch does not take over"""
 ARRAY = 1
 """MessagePack extension type of the name of an array"""

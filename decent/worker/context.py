@@ -101,6 +101,14 @@ class Limits:
     """how many statuses a large run sends without its usual pause, so that link rates rise early"""
     least_effort: float = 1.0
     """Dense codes lower `effort` to this, as far as they still send each value every other step."""
+    screens_gossip: bool = True
+    """whether a gossiping worker has the weight 0 while its steps are far too large"""
+    settles_in_turns: bool = True
+    """whether only one end of a new edge sends in each of its first exchanges"""
+    probes: bool = True
+    """whether a chunk is sent again only after a probe has shown it to be lost (see `flow`)"""
+    lists_members: bool = True
+    """whether workers that are not all connected may keep a list of the members"""
 
 
 class LocalPeers:
@@ -166,6 +174,10 @@ class Stats(Checkpointed):
     """worker → the parts in which its change was far larger than the others', but counted"""
     outdated: list[int] = field(default_factory=list)  # workers that ended too early for the merge
     weightless: list[int] = field(default_factory=list)  # all workers that the merge has left out
+    members: list[tuple[float, int, int]] = field(default_factory=list)
+    """the time, the run's step and the number of living workers, whenever that number changed"""
+    groups: int = 1  # the most that a fixed graph has fallen into during training
+    cut_off_steps: int = 0  # own steps without a living neighbour, while other workers lived
     skipped: Counter[str] = field(default_factory=Counter)  # reason → contacts that were skipped
 
     def as_dict(self) -> dict[str, Any]:
@@ -192,6 +204,8 @@ class Context:
     cut: int = 0  # index of the latest checkpoint (see `checkpoint`)
     is_leaving: bool = False  # on purpose, before the merge
     greetings: int = 0  # how often a peer was met or has restarted
+    probed_s: dict[int, float] = field(default_factory=dict)
+    """by peer, when the latest probe was sent that it has answered"""
     outbox: list[m.Packet] = field(default_factory=list)
     stats: Stats = field(default_factory=Stats)
     fatal: Exception | None = None

@@ -23,6 +23,9 @@ than it grows, because a chunk can be late for other reasons than a queue.
 
     after a timeout              if a chunk that was sent later has been answered
     after a timeout of silence   otherwise, and only the oldest one: one chunk probes for all
+
+On a slow link it is more likely to be in a queue. So a stream that knows its peer sends only a
+small `Probe` at that time, and the chunk if it still has no reply when the probe is answered.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ from dataclasses import dataclass, field
 
 from decent.worker.codecs import EncodedChunk
 from decent.worker.context import Context, Limits
+from decent.worker.wire.messages import Probe
 
 COLD = 10
 """round trips that TCP may need after idle time to send a chunk and its reply: the amount that it
@@ -151,6 +155,7 @@ class ChunkInFlight:
     timeout_s: float
     position: int = 1  # number of chunks in flight, including this one
     full: bool = False  # whether this chunk filled the window
+    is_probed: bool = False
 
 
 @dataclass
@@ -163,6 +168,7 @@ class ChunkStream:
     queue: deque[int] = field(default_factory=deque)
     in_flight: dict[int, ChunkInFlight] = field(default_factory=dict)  # oldest first
     answered: int = 0
+    to: int | None = None  # the peer, if it is probed
     _latest_sent_s: float = -math.inf  # when the latest of the answered chunks was sent
     _latest_reply_s: float = -math.inf
 
@@ -202,16 +208,30 @@ class ChunkStream:
         now_s = self.context.now_s
         for chunk in [chunk for chunk, due_s in self._chunks_to_resend() if due_s <= now_s]:
             flight = self.in_flight[chunk]
-            self.round_trip.repeats += 1
-            flight.timeout_s = self.round_trip.next_timeout_s(flight.timeout_s, self.context.limits)
-            flight.sent_s = now_s
+            if not self._is_lost(flight):  # else its probe has counted
+                self.round_trip.repeats += 1
+                flight.timeout_s = self.round_trip.next_timeout_s(
+                    flight.timeout_s, self.context.limits
+                )
             flight.retry_at_s = now_s + flight.timeout_s
-            yield chunk
+            if self.to is None or not self.context.limits.probes or self._is_lost(flight):
+                flight.sent_s = now_s
+                flight.is_probed = False
+                yield chunk
+            else:
+                flight.is_probed = True
+                self.context.send(self.to, Probe, asked_s=now_s, answer=False)
+
+    def _is_lost(self, flight: ChunkInFlight) -> bool:
+        probed_s = self.context.probed_s.get(-1 if self.to is None else self.to, -math.inf)
+        return flight.is_probed and flight.sent_s < probed_s
 
     def _chunks_to_resend(self) -> Iterator[tuple[int, float]]:
         """Yield the chunks that may be lost, and when to send them again."""
         for position, (chunk, flight) in enumerate(self.in_flight.items()):
-            if flight.sent_s < self._latest_sent_s:
+            if flight.is_probed and self._is_lost(flight):
+                yield chunk, self.context.now_s
+            elif flight.sent_s < self._latest_sent_s:
                 yield chunk, flight.retry_at_s
             elif position == 0:
                 yield chunk, max(flight.retry_at_s, self._latest_reply_s + flight.timeout_s)

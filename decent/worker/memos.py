@@ -38,15 +38,26 @@ class Memos:
 
     def send(self, receivers: Iterable[int], name: int, content: bytes) -> None:
         """Send a memo to those of the `receivers` that are alive, if it fits into a message."""
-        for peer in receivers:
-            if self._peers[peer].state == "alive" and len(content) <= self._chunk_bytes:
-                self._context.send(peer, m.Memo, np.frombuffer(content, np.uint8), name=name)
+        me = self._context.me
+        for worker in receivers if len(content) <= self._chunk_bytes else ():
+            self._pass_on(me, worker, name, content, m.MAX_REPORTS)
+
+    def _pass_on(self, sender: int, receiver: int, name: int, content: bytes, hops: int) -> None:
+        peer = self._peers.towards(receiver)
+        if peer is not None:
+            payload = np.frombuffer(content, np.uint8)
+            self._context.send(peer, m.Memo, payload, name=name, ends=(sender, receiver), hops=hops)
 
     def receive(self, memo: m.Memo, content: bytes) -> None:
-        """Keep a peer's memo, if there is room."""
+        """Keep a memo if there is room, or pass it on if it is for another worker."""
+        sender, receiver = memo.ends or (memo.src, memo.dst)
+        if receiver != self._context.me:
+            if memo.hops:
+                self._pass_on(sender, receiver, memo.name, content, memo.hops - 1)
+            return
         self._stored_bytes[memo.src] += len(content) + OVERHEAD
         if self._stored_bytes[memo.src] <= ROOM:
-            self._received.append(ReceivedMemo(memo.src, memo.name, content))
+            self._received.append(ReceivedMemo(sender, memo.name, content))
 
     def take(self) -> list[ReceivedMemo]:
         """Return the memos that have come since the last call."""

@@ -5,7 +5,7 @@ the planned work is done, and learning rates and the end of training follow it. 
 unless a worker has skipped steps, or has taken over data of others.
 
 Each heartbeat has both counts and the worker's speed. No worker coordinates the others: one that
-lags compares itself with its neighbours, and continues at the step of the foremost.
+lags compares itself with the others, and continues at the step of the foremost.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from decent.worker.pace import StepClock
-from decent.worker.peers.peer import Peer
+from decent.worker.peers.peer import Peers
 from decent.worker.wire import messages as m
 
 SAMPLE_S = 0.5
@@ -39,7 +39,7 @@ class ProgressTracker:
     The driver keeps `training` up to date.
     """
 
-    def __init__(self, clock: StepClock, peers: Mapping[int, Peer], planned: int | None) -> None:
+    def __init__(self, clock: StepClock, peers: Peers, planned: int | None) -> None:
         self.training = m.Training(planned=planned or 0)
         self.ended = False
         """whether this worker makes no more steps"""
@@ -48,8 +48,10 @@ class ProgressTracker:
         self.since = 0
         """tells this worker's processes apart: 0 if it began with the run, and else higher for each
         later start"""
+        self.change = 0.0
+        """the size of its steps, if it gossips (see `gossip.outliers`)"""
         self.reports: dict[int, m.Progress] = {}
-        """the latest report of each peer"""
+        """the latest report of each other worker"""
         self._clock = clock
         self._peers = peers
         self._durations_s: deque[float] = deque(maxlen=SAMPLES)
@@ -94,7 +96,9 @@ class ProgressTracker:
     def report(self) -> m.Progress:
         """Return this worker's step count and speed, for its heartbeats."""
         steps = self._clock.steps
-        return m.Progress(self.training, steps, self._step_s, self.since, self.ended, self.finish)
+        return m.Progress(
+            self.training, steps, self._step_s, self.since, self.ended, self.finish, self.change
+        )
 
     def on_report(self, peer: int, report: m.Progress, may_use_leases: bool = True) -> None:
         """Store a peer's progress report.
@@ -111,7 +115,7 @@ class ProgressTracker:
 
     def live_peer_reports(self) -> Iterator[tuple[int, m.Progress]]:
         """Yield the peers that are not dead, with their reports."""
-        return (each for each in self.reports.items() if self._peers[each[0]].state != "dead")
+        return (each for each in self.reports.items() if not self._peers.is_dead(each[0]))
 
     @property
     def data_differ(self) -> bool:

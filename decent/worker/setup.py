@@ -37,6 +37,12 @@ class RunSettings:
     """whether the drift reaches its limit before the final merge"""
     checkpoint_every: int = 0
     """the steps between checkpoints. One is also due when another worker has taken one"""
+    heals: bool = False
+    """whether the graph closes its gaps (see `topology.healing`)"""
+    places: int = 0
+    """the number of workers to which such a run can grow, if that is more than it begins with"""
+    shares_progress: bool = False
+    """whether each worker needs the progress of all others, and not only of its neighbours"""
 
 
 @dataclass(frozen=True)

@@ -18,10 +18,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from functools import partial
 
 from decent.dynamics import Dynamics, system_on, with_schedule
-from decent.schedule import Agenda, Continuous, Never, Schedule, View
+from decent.schedule import EVERYONE, Agenda, Continuous, Never, Schedule, View, stream
 from decent.topology import Topology
 from decent.worker.checkpoint import CheckpointCoordinator, CheckpointedComponent, Tree
 from decent.worker.context import Context
@@ -36,13 +37,14 @@ from decent.worker.pairs.mixing import ChunkMixer
 from decent.worker.parcels import Parcels
 from decent.worker.peers.departure import LEFT, Departure
 from decent.worker.peers.membership import Membership
+from decent.worker.peers.overlay import Overlay, graph_and_members
 from decent.worker.peers.peer import Peer, Peers
 from decent.worker.progress import ProgressTracker
 from decent.worker.setup import Driver, RunSettings
 from decent.worker.slots import Array, Slots
 from decent.worker.wire import messages as m
 
-USES_STATE = m.ChunkRequest, m.Reply, m.Decline, m.Mix, m.Show, m.Shown
+USES_STATE = m.ChunkRequest, m.Reply, m.Decline, m.Mix, m.Show, m.Shown, m.Rounded
 """messages that cannot be handled while the optimizer uses the state"""
 
 
@@ -87,9 +89,15 @@ class Worker:
         system = system_on(dynamics, topology, codec.mixed_share)
         check_system(dynamics.name, system, isolated=isinstance(schedule, Never))
         self.slots = slots = Slots(state, system, context.limits.chunk)
-        rates = topology.neighbours(me)
+        graph, members = graph_and_members(context, topology, settings)
+        founder = me if members is None else me % topology.n  # a later worker has the rates of one
+        rates = topology.neighbours(founder)
+        self._first_neighbours = [*rates]
+        self._turn = 0
         contacts = Never() if isinstance(schedule, Continuous) else schedule
-        view = View.of(topology, me, settings.seed, settings.steps)
+        view = View.of(topology, founder, settings.seed, settings.steps)
+        if me != founder:
+            view = replace(view, rng=stream(settings.seed, "schedule", me))
         self.agenda = Agenda(contacts, view, means=True)
         meter = RateMeter(sum(rates.values()) * codec.mixed_share, self.agenda.moment)
         self.momentum = AdaptiveMomentum(
@@ -104,13 +112,14 @@ class Worker:
             "layout of the model": settings.digest,
             "codec": codec.title,
         }
-        self.peers = Peers({peer: Peer(peer, 0.0) for peer in rates})
+        self.peers = Peers({peer: Peer(peer, 0.0) for peer in rates if me == founder}, members)
         self.run_progress = ProgressTracker(clock, self.peers, settings.steps)
         mixer = ChunkMixer(context, slots, meter, codec)
         self.method = make_method(
             WorkerParts(
                 context,
                 topology,
+                graph,
                 dynamics,
                 schedule,
                 settings,
@@ -125,10 +134,28 @@ class Worker:
         self.means = self.method.means
         self.meetings = self.method.meetings
         self.reductions = self.method.reductions
+        self.overlay: Overlay | None = None
+        if members is not None:
+            self.identity["graph"] = "healing" if settings.heals else "named"
+            self.overlay = Overlay(
+                context,
+                graph,
+                members,
+                self.peers,
+                self.method,
+                self.run_progress,
+                settings.shares_progress,
+            )
         self.membership = Membership(
-            context, self.identity, self.peers, self.method, self.reductions, self.run_progress
+            context,
+            self.identity,
+            self.peers,
+            self.method,
+            self.reductions,
+            self.run_progress,
+            self.overlay,
         )
-        self.departure = Departure(context, self.exchanges)
+        self.departure = Departure(context, self.exchanges, self.peers)
         self.parcels = Parcels(context, self.peers, slots.array[0])
         self.memos = Memos(context, self.peers, context.limits.chunk * state.itemsize)
 
@@ -143,6 +170,8 @@ class Worker:
             "means": self.means,
             "progress": self.run_progress,
         }
+        if members is not None:
+            parts["members"] = members
         if self.ledger is not None:
             self.ledger.attach(context, slots)
             parts["ledger"] = self.ledger
@@ -150,9 +179,10 @@ class Worker:
             "run": settings.run.partition("+")[0],
             "worker": me,
             **self.identity,
-            "neighbours": sorted(rates),
             "slots of the dynamics": list(system.slots),
         }
+        if not settings.heals:
+            whose["neighbours"] = sorted(rates)
         self.checkpoints = CheckpointCoordinator(context, whose, parts, settings.checkpoint_every)
 
     @property
@@ -180,12 +210,7 @@ class Worker:
 
         A worker that has restarted needs only one neighbour, and its parameters.
         """
-        if self.joining:
-            return False
-        peers = self.peers.values()
-        if self.reductions.returned and any(peer.is_handshake_complete for peer in peers):
-            return True
-        return all(peer.is_handshake_complete or peer.state == "dead" for peer in peers)
+        return not self.joining and self.membership.is_ready
 
     @property
     def joining(self) -> bool:
@@ -232,6 +257,9 @@ class Worker:
         self.context.clock.advance(self.context.clock.steps, now_s)
         self.run_progress.start_step_timing(now_s)
         self.method.start()
+        if self.overlay is not None:
+            self.context.now_s = now_s
+            self.overlay.start(is_late=self.reductions.returned)
         self.poll(now_s)
 
     def on_ready(self) -> None:
@@ -282,7 +310,7 @@ class Worker:
             self.method.next_s(),
             self.parcels.next_s(),
             self.departure.next_s(),
-            self.membership.beat_at_s,
+            self.membership.next_s(),
         )
 
     def wake_step(self) -> float:
@@ -312,10 +340,12 @@ class Worker:
         elif isinstance(message, m.ReduceMessage):
             if message.round < FIRST_MEAN or not self.checkpoints.defer(packet):
                 self._handle_when_free(packet)
+        elif isinstance(message, m.Probe):
+            self._on_probe(message)
         elif isinstance(message, m.Hello):
             self.membership.on_hello(message)
         elif peer is None:
-            self.reductions.tree_neighbours[message.src].mark_alive(now_s)
+            self.membership.on_other_worker(message)
         elif self.membership.is_stale(peer, message):
             self.membership.greet(peer)
         else:
@@ -323,6 +353,15 @@ class Worker:
             may_wait = not (self.joining and isinstance(message, m.ContinuousMessage))
             if not (may_wait and self.checkpoints.defer(packet)):
                 self._handle_when_free(packet)
+
+    def _on_probe(self, probe: m.Probe) -> None:
+        """Answer a probe after the requests before it, or note the answer to one."""
+        context = self.context
+        if probe.answer:
+            context.probed_s[probe.src] = min(probe.asked_s, context.now_s)
+        else:
+            answer = partial(context.send, probe.src, m.Probe, asked_s=probe.asked_s, answer=True)
+            self.deferred.run_or_drop(("probe", probe.src), answer, context.now_s)
 
     def _handle_when_free(self, packet: m.Packet) -> None:
         """Handle a packet now, or when the optimizer does not use the state any more."""
@@ -336,8 +375,8 @@ class Worker:
 
     def _handle_packet(self, packet: m.Packet) -> None:
         """Handle a packet, unless its sender has restarted since it arrived."""
-        peer = self.peers[packet.message.src]
-        if not self.membership.is_stale(peer, packet.message):
+        peer = self.peers.get(packet.message.src)
+        if peer is not None and not self.membership.is_stale(peer, packet.message):
             self._dispatch(peer, packet)
             self.momentum.adapt_to_rate(self.context.time)
 
@@ -364,7 +403,18 @@ class Worker:
             return
         for peer in self.agenda.due(self.context.time, self.progress, self.peers.suspended):
             if not self.meetings.is_open:
-                self.method.contact(peer)
+                self._contact(peer)
+
+    def _contact(self, peer: int) -> None:
+        """Contact `peer`. If the graph has changed here, the present neighbours take turns."""
+        neighbours = self.peers.neighbours
+        if peer == EVERYONE or neighbours == self._first_neighbours:
+            self.method.contact(peer)
+        elif neighbours:
+            self._turn += 1
+            self.method.contact(neighbours[self._turn % len(neighbours)])
+        else:
+            self.context.stats.skipped["peer dead"] += 1
 
     def refresh(self, now_s: float) -> None:
         """Apply the pending momentum updates to all chunks, before a gradient is computed. Raise

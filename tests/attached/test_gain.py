@@ -51,7 +51,7 @@ def reported_to_true(
         return slowdowns[step] * (fixed + part.max() * len(part) / (30 * BATCH))
 
     chooser = PartChooser(0, 0, 0, 0.0, Offer())
-    chooser.divide(Grid.of_samples(BATCH, 1, workers), 0.0, fixed_among=workers)
+    chooser.divide(Grid.of_samples(BATCH, 1, workers), 0.0, among=workers)
     agreement = StepAgreement(0)
     now_s = 0.0
     alone_s = test_s

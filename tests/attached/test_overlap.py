@@ -78,7 +78,7 @@ def test_a_part_takes_as_long_as_without_decent_and_the_gain_is_true(
         card: Any = Card(*loop)
         steps = overlap_on(card, workers, monkeypatch)
         chooser = PartChooser(0, 0, 0, 0.0, Offer())
-        chooser.divide(Grid.of_samples(64, 1, workers), 0.0, fixed_among=workers)
+        chooser.divide(Grid.of_samples(64, 1, workers), 0.0, among=workers)
         for step in range(STEPS):
             began_s = card.now_s
             share = chooser.slice_at(step).share
@@ -117,7 +117,7 @@ def test_a_card_does_not_seem_faster_because_its_host_waits_for_peers(
 
 def test_a_worker_keeps_its_pace_until_it_has_timed_overlapping_steps() -> None:
     chooser = PartChooser(0, 0, 0, 0.0, Offer())
-    chooser.divide(Grid.of_samples(64, 1, 2), 0.0, fixed_among=2)
+    chooser.divide(Grid.of_samples(64, 1, 2), 0.0, among=2)
     for _ in range(5):
         chooser.on_step(TimedStep(0.5, 0.2), 0.0)
     chooser.expect_overlap()

@@ -82,10 +82,14 @@ class Liar:
                 return self.random.choice([0, 0, chunk, *HUGE])
             case "asked_s":
                 return self.random.choice([0.0, 1.0, -1e300, 1e300])
-            case "answer":
+            case "answer" | "may_round":
                 return self.random.random() < 0.5
             case "cut" | "steps" | "label" | "rest" | "name":
                 return self.random.choice([0, 0, 0, 1, *HUGE])
+            case "ends":
+                return self.random.choice([None, (self._near(0, 0.5), self._near(3, 0.5))])
+            case "hops":
+                return self.random.choice([0, 1, m.MAX_REPORTS])
             case "of":
                 return self.dead()
             case "round":
@@ -104,6 +108,25 @@ class Liar:
         planned, batch, data, steps = (choice([0, 1, 50, *HUGE]) for _ in range(4))
         training = m.Training(planned, choice([0, -(2**52), 2**52]), batch, data)
         return choice([None, m.Progress(training, steps, choice([0.0, 1e-320, m.LONGEST_S]))])
+
+    def news(self) -> m.News | None:
+        """Return news of any workers, also of the victim and of numbers that the run lacks."""
+        choice = self.random.choice
+        numbers = [0, 0, 1, 7, *HUGE]
+        records = tuple(
+            m.Member(
+                choice([*range(10), *HUGE]),
+                choice([-1, *numbers]),
+                choice(numbers),
+                choice([*m.Health]),
+                choice([*m.Role]),
+                choice(numbers),
+                self.progress(),
+            )
+            for _ in range(choice([0, 1, 5]))
+        )
+        counts = choice(numbers), choice(numbers), choice([False, True]), choice([None, *numbers])
+        return choice([None, m.News(choice([*m.Need]), *counts, records)])
 
     def _continuous(self, kind: type[m.Message]) -> Packet:
         """Return a packet of continuous means, most of whose fields fit the victim's state."""

@@ -93,7 +93,7 @@ def strange(random: Random, c: Cluster, me: int) -> Packet:
     others = sorted(set(range(5)) - {me, *victim.peers})
     how = random.randrange(4)
     src = [random.choice([5, 99, 2**53 - 1]), me, random.choice(others), min(victim.peers)][how]
-    kinds = [kind for kind in KINDS if kind not in WAVES] if how == 2 else KINDS
+    kinds = [kind for kind in KINDS if kind not in (*WAVES, m.Probe)] if how == 2 else KINDS
     packet = Liar(src, victim, random).packet(*kinds)
     return packet if how < 3 else packet._replace(message=misdirected(packet.message, random, me))
 

@@ -169,6 +169,7 @@ CHANGES = [
     Change("simulation.bandwidth_mbps=0.1"),
     Change("simulation.jitter=1"),
     Change("simulation.loss=0.3"),
+    Change(f"simulation.churn={OWN.with_name('one_loss.csv')}"),
 ]
 OF_FILES = ("runtime.ledger", "runtime.trace", "merge.base")
 ALWAYS_REFUSED = {

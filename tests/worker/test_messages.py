@@ -39,7 +39,14 @@ LEASES = st.lists(st.builds(m.Lease, *[COUNTS] * 5), max_size=3).map(tuple)
 READINGS = st.none() | st.builds(m.Reading, COUNTS, COUNTS, LEASES, COUNTS, COUNTS, COUNTS)
 TRAININGS = st.builds(m.Training, COUNTS, st.integers(-99, 99), COUNTS, COUNTS, READINGS)
 PROGRESSES = st.builds(m.Progress, TRAININGS, COUNTS, DURATIONS, COUNTS, ended=..., finish=...)
+MEMBERS = st.builds(m.Member, COUNTS, COUNTS, COUNTS, health=..., role=..., progress=PROGRESSES)
+NEWS = st.builds(
+    m.News, st.sampled_from(m.Need), COUNTS, COUNTS, st.booleans(), COUNTS, st.tuples(MEMBERS)
+)
 FIELDS = {
+    m.News | None: st.none() | NEWS,
+    m.Pair | None: st.none() | st.tuples(COUNTS, COUNTS),
+    m.Hops: st.integers(0, m.MAX_REPORTS),
     m.Layers: st.lists(LAYERS, min_size=1, max_size=4).map(tuple),
     m.Content: st.builds(
         m.Content, *[COUNTS] * 5, st.lists(LAYERS, min_size=1, max_size=4).map(tuple)

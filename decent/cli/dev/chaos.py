@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import click
@@ -36,6 +38,7 @@ from decent.system import require_linux
     is_flag=True,
     help="Send models through shared memory. Faults then affect only the message headers.",
 )
+@options.option_for_setting("simulation.churn", metavar="TRACE.csv")
 @options.option_group(
     options.workers,
     options.averaging,
@@ -58,7 +61,8 @@ def chaos(
 ) -> None:
     """Train with real processes while faults are injected, then audit the run. Messages are
     delayed, damaged, duplicated and lost; processes are paused, killed and restarted; workers get
-    NaN in their parameters, or make huge updates. The seed determines all faults.
+    NaN in their parameters, or make huge updates. The seed determines all faults. With --churn,
+    workers are killed and started as a trace says, in place of these faults and the audit.
 
     Exits with 0 if nothing hung, every change to the remaining models is accounted for, they
     were merged, and the loss is within its limit; otherwise with 1.
@@ -76,10 +80,23 @@ def chaos(
     from decent.cli import run
     from decent.cli.group import INTERRUPTED
     from decent.dev.chaos import FaultSettings, chaos_config, run_chaos
+    from decent.dev.chaos.churn import launch_with_churn
     from decent.dev.chaos.faults import default_kinds, parse_kinds
     from decent.dev.chaos.render import render_chaos_result
+    from decent.dev.chaos.run import paced_config
+    from decent.inputs.churn import read_churn
 
     own = options.RunOptions(**given)
+    if own.churn:
+        has_rate = ctx.get_parameter_source("rate") is not click.core.ParameterSource.DEFAULT
+        if kinds or loss_within or has_rate:
+            raise click.UsageError(
+                "--churn cannot be combined with --faults, --rate or --loss-within"
+            )
+        plan = run.make_plan(target, own, real=False)
+        config = paced_config(plan.config, FaultSettings(duration_s=duration), shared_memory)
+        engine = partial(launch_with_churn, read_churn(Path(own.churn)))
+        ctx.exit(run.execute_plan(replace(plan, config=config, keys_of_user=()), engine, own))
     plan = run.make_plan(target, own)
     chosen = default_kinds(plan.config.averaging) if kinds is None else parse_kinds(kinds)
     settings = FaultSettings(chosen, rate, duration)

@@ -69,13 +69,20 @@ def chaos_config(config: Config, settings: FaultSettings, shared_memory: bool = 
             "cannot inject faults: this run is encrypted, so its messages cannot pass a proxy",
             remedy="remove runtime.encrypt, and let the workers listen on 127.0.0.1",
         )
+    config = paced_config(config, settings, shared_memory)
+    ends = Counter(fault.worker for fault in faults_for_run(config, settings) if fault.kind in RARE)
+    restarts = max([config.runtime.restarts, *ends.values()])
+    runtime = replace(config.runtime, ledger=True, restarts=restarts)
+    return replace(config, runtime=runtime)
+
+
+def paced_config(config: Config, settings: FaultSettings, shared_memory: bool) -> Config:
+    """Return `config` with steps of `simulation.step_s`, and as many as the duration holds."""
     step_s = config.simulation.step_s
     if config.task.name != TASK:
         options = {"task": config.task.name, "step_s": step_s, **config.task.options}
         config = replace(config, task=NamedChoice(name=TASK, options=options))
-    ends = Counter(fault.worker for fault in faults_for_run(config, settings) if fault.kind in RARE)
-    restarts = max([config.runtime.restarts, *ends.values()])
-    runtime = replace(config.runtime, ledger=True, shared_memory=shared_memory, restarts=restarts)
+    runtime = replace(config.runtime, shared_memory=shared_memory)
     return replace(config, runtime=runtime, steps=settings.steps(step_s))
 
 

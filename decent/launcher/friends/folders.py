@@ -19,7 +19,7 @@ from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
 from decent.launcher.agreement import LaunchSettings
 from decent.launcher.friends.invitation import InvitationCode, OfferedRun
-from decent.launcher.resume import config_changes, read_unfinished_run
+from decent.launcher.resume import config_changes, read_unfinished_run, with_stored_graph
 from decent.system.files import belongs_to_user
 
 PATTERNS = "runs/*/", "*/", ""
@@ -91,7 +91,7 @@ def unfinished_runs(config: Config) -> Iterator[tuple[Path, list[str]]]:
             if not RunFolder(folder).identity.is_file():
                 continue  # it was interrupted before it began
             read_unfinished_run(folder)
-            changes = config_changes(folder, config)
+            changes = config_changes(folder, with_stored_graph(folder, config))
             if not any(each.startswith(WHAT_TRAINS) for each in changes):
                 yield folder, changes
 

@@ -148,6 +148,8 @@ class OfferedRun(msgspec.Struct, frozen=True):
     """options of the task that name these data"""
     wait_for: int = 0
     """how many machines are expected; one with several GPUs leaves a slot for each of them"""
+    is_open: bool = False
+    """whether the run grows with each machine that joins"""
 
     @classmethod
     def of(

@@ -118,16 +118,18 @@ class Participant:
 
     def _make_machine_setup(self, config: Config) -> MachineSetup:
         workers = config.make_topology().n
+        places = config.places if self.offer.is_open else workers
         return MachineSetup(
             workers,
             secrets.token_hex(8),
             is_assigned=False,
-            places=range(0) if self.invites else range(self.offer.workers, workers),
+            places=range(0) if self.invites else range(self.offer.workers, places),
             may_start_over=self.invites,
             least=min(config.runtime.min_workers or workers, workers),
             wait_for=self.wait_for,
             start_s=config.runtime.start_s,
             apart=config.apart,
+            numbers=places,
             wanted_places=self.workers,
             expected_guests=self.offer.wait_for,
         )

@@ -80,8 +80,8 @@ class StartAttempt:
         own = now.own
         setup = now.setup
         ready = [each for each in peers if each.state == "ready"]
-        is_full = (
-            len({worker for each in (own, *ready) for worker in each.workers}) >= setup.workers
+        is_full = len({worker for each in (own, *ready) for worker in each.workers}) >= max(
+            setup.workers, setup.numbers
         )
         lacks_machines = len(ready) < setup.wait_for and not is_full
         if not self._start.spans and lacks_machines and not setup.apart:

@@ -114,7 +114,7 @@ def _start_as_leader(now: DecisionInputs) -> StartDecision:
         cut = best_cut(stored.spans, [each.checkpoints for each in together])
         known.insert(0, own.stored_run)  # its checkpoints belong to this id
     known = [*filter(None, known), own.led]
-    name = succession.next_run_name(known, own.workers[0], now.setup.workers)
+    name = succession.next_run_name(known, own.workers[0], now.setup.numbers or now.setup.workers)
 
     beginning = f"step {stored.step}" if stored.spans else "the start"
     lines = [f"the run continues from {beginning} on this machine"]
@@ -160,7 +160,7 @@ def _can_resume_with_leader(now: DecisionInputs, leader: MembershipRecord, cut: 
     if any(has_begun_training(each) or _has_run_our_workers(each, now.own) for each in generation):
         return False
     if not cut:
-        return True
+        return max(now.own.workers) < now.setup.workers  # others are not expected at the start
     return bool(checkpoints_in_cut(now.stored.spans, cut)) and succession.can_resume_together(
         now.own, leader
     )

@@ -30,3 +30,5 @@ class MachineSetup:
     """how many of the `places` it takes if they are free"""
     expected_guests: int = 0
     """the number of machines that have to find one of the `places`, including this one"""
+    numbers: int = 0
+    """how many worker numbers the run has, if it can grow beyond its first `workers`"""

@@ -24,6 +24,23 @@ def _colour(position: int) -> str:
     return style.CYCLE[position % len(style.CYCLE)]
 
 
+def plot_members(run: ReportedRun) -> Plot | None:
+    """Return the plot of the number of workers, if that has changed."""
+    account = run.summary.get("account") if run.summary else None
+    if account is None or len(account["members"]) < 2:
+        return None
+    _, steps, counts = zip(*account["members"], strict=True)
+    last = max(steps[-1], *(each["steps"] or 0 for each in run.workers))
+
+    def draw(axes: Any) -> None:
+        axes.step([*steps, last], [*counts, counts[-1]], where="post", color=_colour(0))
+        axes.set_ylim(0, 1.15 * max(counts))
+        axes.locator_params(axis="y", integer=True)
+        style.finish(axes, x="the run's step", y="workers", legend=False)
+
+    return Plot("Workers in the run", "A lost worker counts until it is given up.", draw, 2.2)
+
+
 def plot_visits(runs: Runs) -> Plot | None:
     """Return the plot of the steps during which each machine of one run took part."""
     shown = runs[0].machines

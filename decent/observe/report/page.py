@@ -81,7 +81,7 @@ def describe_outcome(run: ReportedRun) -> str:
 
 def _describe_merged_workers(summary: Summary) -> str:
     """Return which workers were merged."""
-    n = len(known_workers(summary)) if "machines" in summary else summary["topology"]["n"]
+    n = len(known_workers(summary))
     among = summary["merged_among"]
     if summary["merge"] == "apart":
         return f"{format_count(n, 'worker')}, not merged"
@@ -113,11 +113,12 @@ def _uses_continuous_averaging(run: ReportedRun) -> bool:
 
 
 def _first_plots(run: ReportedRun) -> list[Plot]:
-    """Return the plots for the top of the report; none unless the run averages continuously."""
-    if not _uses_continuous_averaging(run):
+    """Return the plots for the top of the report: of the default, or if workers came or went."""
+    members = machines.plot_members(run)
+    if not (members or _uses_continuous_averaging(run)):
         return []
     loss = machines.plot_losses([run]) or measures.plot_over_steps([run], measures.LOSS)
-    return [each for each in (loss, machines.plot_visits([run])) if each is not None]
+    return [each for each in (members, loss, machines.plot_visits([run])) if each is not None]
 
 
 def _single_run_sections(run: ReportedRun, first_plots: Sequence[Plot]) -> Iterator[str]:

@@ -1,1 +1,1 @@
-"""Show a script's output and progress bars, and list the files that it has written."""
+"""Show a script's output and progress bars, the files that it has written, and what a run lost."""

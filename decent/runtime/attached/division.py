@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 import math
 import time
-from collections import deque
-from collections.abc import Sequence, Sized
+from collections import defaultdict, deque
+from collections.abc import Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any
@@ -28,6 +28,7 @@ from decent.runtime.attached.random_numbers import GENERATORS
 from decent.runtime.shared import moved_classes, patching
 from decent.runtime.shared.waiting import Reminder, Stalls, name_workers
 from decent.worker.parts.chooser import PartChooser
+from decent.worker.parts.coverage import Coverage
 from decent.worker.parts.positions import PeerProgress, expected_step_s
 from decent.worker.parts.slices import Grid
 from decent.worker.wire.messages import Job, Restore, SharedValue
@@ -75,6 +76,10 @@ class StepDivision:
         self.agreement = agreement.StepAgreement(gossip.world.me)
         self.stored = SavedTrainingState()
         self.restore = Restore()
+        self.coverage = Coverage(gossip.world.me)
+        self._waited_for_s = defaultdict[int, float](float)
+        self._awaited_step = -1
+        self._awaited_s = -math.inf  # when it last waited for a peer
         self._gossip = gossip
         self._world = gossip.world
         self._chooser = chooser
@@ -142,7 +147,7 @@ class StepDivision:
         """Estimate the room on the card, if the latest step has spilled into host memory."""
         now_s = time.perf_counter()
         is_due = now_s > self._looked_s + TELL_S
-        if not (is_due and self._gossip.knows_all) or self.way is SplitMode.NOTHING:
+        if not (is_due and self._gossip.keeps_in_step) or self.way is SplitMode.NOTHING:
             return
         self._looked_s = now_s
         if not self._card.has_spilled:
@@ -242,7 +247,7 @@ class StepDivision:
             self._set_split(choice.whole_batches(because))
         elif any(each.part.is_whole for each in peers.values()):
             self._set_split(choice.whole_batches("another worker cannot divide them"))
-        elif self._gossip.knows_all and not peers and self._gossip.peers_with_other_data():
+        elif self._gossip.keeps_in_step and not peers and self._gossip.peers_with_other_data():
             self._set_split(choice.whole_batches("the workers have different data", choice.SMALLER))
         elif self.way is SplitMode.ACCUMULATION and self._lacks_memory:
             chosen = self._choose_present_split()
@@ -294,8 +299,7 @@ class StepDivision:
             grid = Grid.of_samples(chosen.items, chosen.least, world.n)
         else:
             grid = Grid.of_batches(chosen.items)
-        is_fixed = not self._gossip.knows_all
-        chooser.divide(grid, time.perf_counter(), world.n if is_fixed else 0)
+        chooser.divide(grid, time.perf_counter(), 0 if self._gossip.keeps_in_step else world.n)
         if "most" in world.limits:
             room = max(world.limits["most"], self._card.room(world.limits["most"]))
             chooser.offer = chooser.offer._replace(most=min(room, world.limits["ceiling"]))
@@ -334,10 +338,10 @@ class StepDivision:
         grid = chooser.grid
         pace = chooser.offer.pace
         sizes = chooser.latest_sizes
-        if self._world.me in sizes or not self._gossip.knows_all:
+        if self._world.me in sizes or not self._gossip.keeps_in_step:
             return ""
         if len(sizes) == grid.items // grid.least:
-            return "a step is too small for so many workers. Use a larger batch"
+            return "a step is too small for so many workers, so it is a spare. Use a larger batch"
         others_s = [
             each.part.offer.pace.step_s(sizes[worker] / grid.items)
             for worker, each in self._positions.peers.items()
@@ -356,13 +360,47 @@ class StepDivision:
     def warn_after_merge(self) -> None:
         """Warn if this worker did not help, or the scripts ended at different steps."""
         me = self._world.me
-        if not (self.is_divided and self._gossip.knows_all):
+        if not (self.is_divided and self._gossip.keeps_in_step):
             return
         if why := self._why_no_part():
             self._gossip.warn(f"worker {me} had no part of the last steps: {why}")
+        peers = self._gossip.peers(None)
         own = PeerProgress(self._gossip.steps, self._chooser.report())
-        if text := agreement.describe_unequal_ends({**self._gossip.peers(None), me: own}):
+        if text := agreement.describe_unequal_ends({**peers, me: own}):
             self._gossip.warn(text)
+        self._account_for_steps(peers)
+
+    def _note_slices(self) -> None:
+        for worker, slices in self._gossip.trained_slices():
+            self.coverage.hear(worker, slices)
+
+    def _account_for_steps(self, peers: Mapping[int, PeerProgress]) -> None:
+        """Tell the summary how many samples were left out, and for whom this worker has waited."""
+        self._note_slices()
+        took_s = time.perf_counter() - self._began_s
+        self._gossip.note(
+            waited_for={str(k): round(s / took_s, 3) for k, s in self._waited_for_s.items()}
+        )
+        # The last report of a distant peer may still be on its way.
+        reported = [
+            each.part.trained[-1].stop
+            for each in peers.values()
+            if each.trains and each.part.trained
+        ]
+        first = self.coverage.first_step
+        if first is not None and (steps := range(first, min([self._positions.step, *reported]))):
+            share = self.coverage.left_out(steps, self._chooser.grid.items)
+            self._gossip.note(samples_left_out={"share": round(share, 5), "first_step": first})
+
+    def _count_wait(self, awaited: Sequence[int]) -> None:
+        """Blame the time since the last call on the peer that is furthest behind."""
+        now_s = time.perf_counter()
+        is_same_wait = self._awaited_step == self._positions.step
+        if awaited and is_same_wait and self._chooser.share_at(self._positions.step):
+            last = min(awaited, key=lambda worker: self._positions.peers[worker].step)
+            self._waited_for_s[last] += min(now_s - self._awaited_s, TELL_S)
+        self._awaited_s = now_s
+        self._awaited_step = self._positions.step
 
     # the other workers
 
@@ -376,6 +414,7 @@ class StepDivision:
         peers = gossip.peers(None if at_once else 0.01 * self._step_s)
         if gossip.keeps_in_step:
             self._chooser.hear(peers, now_s)
+            self._note_slices()
         if not self.restore.is_waiting:  # it also counts the restores in which it had no part
             numbers = [each.part.restore.number // 2 * 2 for each in peers.values()]
             self.restore = self.restore._replace(number=max([self.restore.number, *numbers]))
@@ -387,6 +426,7 @@ class StepDivision:
             facts=self.agreement.latest,
             shared=tuple(self._shared),
             restore=self.restore,
+            trained=self.coverage.latest,
         )
         samples = sum(each.size * max(1, each.per_step) for each in self._loaders.training)
         gossip.send_progress(own, samples if own.is_whole else math.ceil(own.share * samples))
@@ -450,6 +490,7 @@ class StepDivision:
         has_waited = False
         with Reminder(self._world.me, self._world.report) as reminder:
             while not self._gossip.is_stopped and chooser.must_wait(time.perf_counter()):
+                self._count_wait(self._positions.laggards(0))
                 names = name_workers(self._positions.laggards(0))
                 reminder.remind(f"waiting for {names} to reach step {self._positions.step}")
                 time.sleep(min(POLL_S, max(0.001, self._step_s / 4)))
@@ -475,4 +516,5 @@ class StepDivision:
                 self._say_once(STALLED.format(worker=worker), warns=True)
             else:
                 awaited.append(worker)
+        self._count_wait(awaited)
         return awaited

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -17,7 +17,7 @@ from decent.runtime.training_process.progress import PAUSE_S
 from decent.runtime.training_process.session import PeerSession
 from decent.runtime.world import World
 from decent.worker.parts.positions import PeerProgress
-from decent.worker.wire.messages import Job, Part, PartStage
+from decent.worker.wire.messages import Job, Part, PartStage, Slices
 
 KEPT = "attached"
 """the name under which checkpoints have what a `ScriptTraining` keeps"""
@@ -65,13 +65,8 @@ class AttachedGossip(Gossip):
         return self._session if isinstance(self._session, PeerSession) else None
 
     @property
-    def knows_all(self) -> bool:
-        """True if all workers share one step counter, and all are this worker's neighbours."""
-        return self.peer_session is not None and self._state.progress.shares_steps_with_all
-
-    @property
     def keeps_in_step(self) -> bool:
-        """True if this worker waits for slower neighbours, and catches up with faster ones."""
+        """True if this worker waits for slower peers, and catches up with faster ones."""
         averaging = self._state.settings.method.names["averaging"]
         return self.peer_session is not None and self.world.config.shares_progress_with(averaging)
 
@@ -192,6 +187,13 @@ class AttachedGossip(Gossip):
                 if counts and part.stage is not PartStage.OBSERVING:  # it may yet start again
                     jobs[worker] = part.job
         return jobs
+
+    def trained_slices(self) -> Iterator[tuple[int, Sequence[Slices]]]:
+        """Yield what each peer with the same data has last trained on, also if it is dead."""
+        own = self._state.progress.announced_data_fingerprint
+        for worker, (_, _, report) in self._state.progress.neighbours.items():
+            if report and report.training.part and report.training.data == own:
+                yield worker, report.training.part.trained
 
     def is_peer_past(self, worker: int, step: int) -> bool:
         """Return whether the peer `worker` is beyond `step`, has ended, or is dead."""

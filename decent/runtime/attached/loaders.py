@@ -82,6 +82,7 @@ class Cut(NamedTuple):
     """of the whole batch's indices; 0 for a stream"""
     width: int = 1
     """the values in each sample of the part, after padding"""
+    bounds: BatchSlice = WHOLE
 
 
 @dataclass(eq=False)
@@ -441,7 +442,9 @@ class LoaderPass:
         share = len(range(size)[bounds.to_indices(size)]) / size
         is_certain = not (self._is_stream and self.source.prefetched)
         is_usual = is_certain and number > 0 and count >= size
-        self._cuts[number] = Cut(own.stop - own.start, count, share, is_usual, digest)
+        self._cuts[number] = Cut(
+            own.stop - own.start, count, share, is_usual, digest, bounds=bounds
+        )
         return own
 
     # the next batch

@@ -34,6 +34,8 @@ CREDIT_SHARE = 0.03
 """Meetings may take this time, and this share of the training's time."""
 PASS_SHARE = 0.25
 """of that may be used after passes, where the script need not look at its model"""
+MEANS_SHARE = 0.2
+"""replaces CREDIT_SHARE without a common model, where a worker's own is further from the mean"""
 RARE_STEPS = 10
 """A script that saves at most once in so many steps gets its meeting also without credit."""
 ANSWER_S = 1.0
@@ -48,6 +50,8 @@ class ModelSyncPoints:
 
     `meanwhile` is called while it waits, and returns the peers that have yet to reach its step.
     """
+
+    _credit_share = CREDIT_SHARE
 
     def __init__(
         self,
@@ -72,6 +76,8 @@ class ModelSyncPoints:
         self._checksums: Snapshot | None = None  # after the latest step, if it is checked
         self._has_changed: Tensor | None = None  # the result of the latest check, on the device
         self._reader = LateReader()
+        self.has_tested_own_model = False
+        """whether a test since the latest step has had to do without the mean of all models"""
         self.is_constrained = False
         """whether the script has changed its weights after the latest step that was checked"""
         self.common_values: Snapshot | None = None
@@ -124,6 +130,7 @@ class ModelSyncPoints:
     def after_step(self, step: int) -> None:
         """Record that `step` is done, and sample the parameters to detect later changes."""
         self._step = step
+        self.has_tested_own_model = False
         self._is_flushed = False
         self._has_waited = False
         self._values = Snapshot.of_few(self._learnable)
@@ -156,7 +163,7 @@ class ModelSyncPoints:
         is_rare = saves and not self._step - RARE_STEPS < self._saved_at < self._step
         if saves:
             self._saved_at = self._step
-        credit_s = CREDIT_S + CREDIT_SHARE * (start_s - self._began_s)
+        credit_s = CREDIT_S + self._credit_share * (start_s - self._began_s)
         has_credit = self._spent_s < (credit_s if is_likely else PASS_SHARE * credit_s)
         if self.has_common_model or not (has_credit or is_rare) or not self.is_model_unchanged():
             return
@@ -213,6 +220,8 @@ class ModelSyncPoints:
 class MeansOnDemand(ModelSyncPoints):
     """The meetings of methods without a common model. Each costs a mean over all workers."""
 
+    _credit_share = MEANS_SHARE
+
     @property
     def has_missed_mean(self) -> bool:
         return not (self.has_common_model and self._session.met_step == self._step)
@@ -220,11 +229,18 @@ class MeansOnDemand(ModelSyncPoints):
     def sync_with_peers(self, saves: bool, is_likely: bool) -> None:
         if saves or is_likely:
             super().sync_with_peers(saves, is_likely)
+        if is_likely and not (saves or self.has_common_model):
+            self.has_tested_own_model |= self.is_model_unchanged()
 
     def _wait_for_peer_updates(self, overtime_s: float) -> float:
-        """Wait for the mean while its values flow. Return the time until all reached this step."""
+        """Wait for the mean while its values flow.
+
+        Return the time that needs no credit: until all had reached this step, and without traffic,
+        as while a dead worker is awaited.
+        """
         session = self._session
         session.meet()
+        stalled_s = 0.0
         start_s = reached_s = flowed_s = time.perf_counter()
         exchanged = session.exchanged_bytes
         with Reminder(here().me, here().report) as reminder:
@@ -234,11 +250,13 @@ class MeansOnDemand(ModelSyncPoints):
                     reached_s = now_s
                 if session.exchanged_bytes != exchanged:
                     exchanged = session.exchanged_bytes
+                    if now_s > max(reached_s, flowed_s) + ANSWER_S:
+                        stalled_s += now_s - max(reached_s, flowed_s)
                     flowed_s = now_s
                 if now_s > max(reached_s, flowed_s) + session.silence_s + ANSWER_S:
                     break
                 time.sleep(POLL_S)
-        return reached_s - start_s
+        return reached_s - start_s + stalled_s
 
     def end(self) -> None:
         """Hand in the last steps for the merge, and ignore later writes to the model."""

@@ -55,6 +55,10 @@ SAVED_BEFORE = (
     "the script has saved a worker's own model, because the workers did not meet at that step. "
     "The merged model is in the run folder"
 )
+TESTED_BEFORE = (
+    "the script's last test was of one worker's model, because means over all workers had taken "
+    "too much time. Test the saved model again, or test less often"
+)
 ENDED_IN_REPLAY = (
     "the script has ended while it repeated the steps before its checkpoint, perhaps by early "
     "stopping. It has not trained, and its files are as they were"
@@ -96,6 +100,7 @@ class ScriptTraining:
         self._data_digest = 0  # of a recent step without a loader
         self._is_saved = False  # since the latest step
         self._own_batches = 1.0  # the share of the present step's batches
+        self._slice = WHOLE  # of those
         self._pass_end = 0  # the step at which the latest pass is to end, if that is known
         self._detector = RestoreDetector()
         self._join(first_step)
@@ -122,7 +127,7 @@ class ScriptTraining:
             self.model.learnable[0].new_zeros(()).item()  # waits for a GPU, to time the first step
         now_s = time.perf_counter()
         first_s = now_s - (self._loaders.first_batch_s or now_s)
-        is_late = world.rejoins and not world.phases
+        is_late = (world.rejoins and not world.phases) or world.me >= world.n
         offer = Offer(most=world.limits.get("most", 0), multiple=world.limits.get("multiple", 1))
         main = min(world.here, default=0)
         chooser = PartChooser(world.me, main, first_step or 0, first_s, offer, is_late)
@@ -183,7 +188,8 @@ class ScriptTraining:
         if self.skips_current_step:
             own = own[-1:] if not self.framework.can_skip else own[:0]
         elif self.split_mode is SplitMode.ACCUMULATION:
-            own = own[self._chooser.slice_at(self.step).to_indices(count)]
+            self._slice = self._chooser.slice_at(self.step)
+            own = own[self._slice.to_indices(count)]
         self.gradient_factor = count / max(1, len(own))
         self._own_batches = len(own) / max(count, self.framework.accumulated)
         return own
@@ -198,13 +204,18 @@ class ScriptTraining:
     def place(self) -> tuple[int, int]:
         """(rank, workers) if each worker reads different whole batches; otherwise (0, 1)."""
         takes_other_samples = self.split_mode is SplitMode.NOTHING and not self.division.has_privacy
-        return (self._world.me, self._world.n) if takes_other_samples else (0, 1)
+        return (
+            (self._world.me, max(self._world.n, self._world.me + 1))
+            if takes_other_samples
+            else (0, 1)
+        )
 
     def bounds_of_batch(self, step: int) -> BatchSlice:
         return self._chooser.slice_at(step) if self.split_mode is SplitMode.BATCH else WHOLE
 
     def on_skipped_batches(self, count: int) -> None:
         if self.split_mode is SplitMode.BATCH and not self.is_merged:
+            self.division.coverage.on_step(self.step, WHOLE, self._chooser.grid.items, count)
             self._positions.step += count
             self.before_step()
             self.gossip.advance_without_training(max(self.step, self._resumes_at))
@@ -318,6 +329,13 @@ class ScriptTraining:
         rates = [float(group["lr"] or 0) for group in _param_groups(self.optimizers)]
         self.division.stored.rates = rates
         sources = self._loaders.training
+        if self.division.is_divided:
+            own = (
+                sources[0].latest.bounds
+                if self.split_mode is SplitMode.BATCH and sources
+                else self._slice
+            )
+            self.division.coverage.on_step(self.step - 1, own, self._chooser.grid.items)
         batch = sources[0].latest.digest if sources else self._data_digest
         if not self.division.has_privacy:
             rate = max(0.0, *rates)
@@ -418,7 +436,7 @@ class ScriptTraining:
             return self._lr_ratio()
         if self.split_mode is SplitMode.NOTHING:  # as under torchrun, the batch is that of all
             others = sum(each.trains for each in self._positions.peers.values())
-            share /= 1 + others if self.gossip.knows_all else self._world.n
+            share /= 1 + others if self.gossip.keeps_in_step else self._world.n
         self._step_size.on_step(share)
         return self._step_size.factor * self._lr_ratio()
 
@@ -432,7 +450,7 @@ class ScriptTraining:
 
     def mean_over_workers(self, value: float) -> float:
         """Return the workers' mean of a `value` from which the script decides something."""
-        if not (self.gossip.knows_all and self._may_sync_model and abs(value) < 1e300):
+        if not (self.gossip.keeps_in_step and self._may_sync_model and abs(value) < 1e300):
             return value
         if self.division.has_privacy or not self._positions.peers:
             return value
@@ -443,7 +461,7 @@ class ScriptTraining:
         """Poll the peers, and return whether `worker` can still reach this point of the script."""
         self.gossip.poll_while_waiting()
         self.division.exchange()
-        return not (self.gossip.knows_all and self.gossip.is_peer_past(worker, self.step))
+        return not (self.gossip.keeps_in_step and self.gossip.is_peer_past(worker, self.step))
 
     @contextmanager
     def _timing_peer_wait(self) -> Iterator[None]:
@@ -508,7 +526,10 @@ class ScriptTraining:
         if self._meetings is not None and self._may_sync_model:
             with self._timing_peer_wait():
                 self.division.exchange_before_meeting()
-                self._meetings.sync_with_peers(is_needed, is_likely)
+                is_last = self.step == self.framework.planned and isinstance(
+                    self._meetings, MeansOnDemand
+                )
+                self._meetings.sync_with_peers(is_needed or (is_last and is_likely), is_likely)
             self._overlap.on_interruption()
 
     @property
@@ -564,6 +585,8 @@ class ScriptTraining:
         learnable = self.model.learnable
         own = [each.data for each in learnable]
         has_own_model = self._meetings is None or self._meetings.has_missed_mean
+        if self._meetings is not None and self._meetings.has_tested_own_model:
+            self.gossip.warn(TESTED_BEFORE)
         if self._is_saved and has_own_model and self.gossip.peer_session is not None:
             self.gossip.warn(SAVED_BEFORE)
         is_changed = self._meetings is not None and not self._meetings.is_model_unchanged()

@@ -327,8 +327,8 @@ class Communicator:
     def _send_peer_progress(self) -> None:
         progress = self.worker.run_progress
         peers = {
-            me: (peer.state == "dead", peer.epoch, progress.reports.get(me))
-            for me, peer in self.worker.peers.items()
+            me: (self.worker.peers.is_dead(me), epoch, progress.reports.get(me))
+            for me, epoch in self.worker.peers.epochs().items()
         }
         self._send_to_training(peers=peers, own=progress.report())
 
@@ -391,7 +391,9 @@ class Communicator:
                 reduction.free()
         if now_s >= self._publish_at_s:
             self._publish_at_s = now_s + PUBLISH_S
-            self.shared.publish_counters(self.worker.context.stats.as_dict())
+            self.shared.publish_counters(
+                self.worker.context.stats.as_dict(), self.worker.peers.neighbours
+            )
             self.shared.publish_progress(self.worker.run_progress)
             self.shared.cpu_ms = 1000 * time.process_time()
             self.records.flush()

@@ -26,7 +26,9 @@ from decent.system.resources import is_running
 from decent.transport.tunnels import Tunnels
 from decent.transport.zeromq import LOOPBACK, ReceivedMessage, ZeroMQ
 from decent.worker import Worker
+from decent.worker.peers.members import Members
 from decent.worker.peers.peer import Peer
+from decent.worker.wire.messages import Health
 
 CHECK_S = 0.5
 """between two calls of `Connections.check` that do something"""
@@ -48,13 +50,13 @@ WAIT = Route("")
 
 
 class ConnectionEvent(NamedTuple):
-    """A connection event: a `peer` was connected, is gone, or is silent for a harmless reason.
+    """A `peer` was connected or found, is gone, or is silent for a harmless reason.
 
     `why` says why it is gone. `silence_s` is the time that does not count towards its timeout.
     """
 
     peer: int
-    what: Literal["connected", "gone", "excused"]
+    what: Literal["connected", "gone", "excused", "found"]
     why: str = ""
     silence_s: float = 0.0
 
@@ -62,6 +64,9 @@ class ConnectionEvent(NamedTuple):
         """Pass this connection event to the membership protocol of `worker`."""
         if self.what == "connected":  # a peer that counts as dead gets no other message
             worker.membership.greet(worker.peers[self.peer])
+        elif self.what == "found":
+            assert worker.overlay is not None
+            worker.overlay.introduce(self.peer)
         elif self.what == "gone":
             worker.membership.on_end(self.peer, self.why)
         else:
@@ -90,6 +95,9 @@ class Connections:
         self._local: tuple[str, int] | None = None  # where our tunnels connect to our sockets
         self._relayed: set[int] = set()  # peers that were last heard through a relay
         self._busy_s: dict[int, float] = defaultdict(float)  # excused of a peer's present silence
+        self._found: dict[int, int] = {}  # the latest epoch that was reported of each worker
+        self._unused_s: dict[int, float] = {}  # since when a dialled worker is no peer
+        self._has_members = False
         self._checked_s = 0.0
         self._eager_until_s = 0.0
         self._findings: list[ConnectionEvent] = []
@@ -103,6 +111,7 @@ class Connections:
 
         Peers that never connected are given up if their supervisor says that they will not come.
         """
+        self._has_members = worker.overlay is not None
         passed_s = now_s - self._checked_s
         is_eager = now_s < self._eager_until_s and len(worker.peers) <= FEW_PEERS
         # The first call is not eager, because a greeting would lack training's first report.
@@ -112,6 +121,9 @@ class Connections:
         self._checked_s = now_s
         self._findings = []
         self._use_relays()
+        if worker.overlay is not None:
+            self._compare_with_launchers(worker.overlay.members)
+            self._hang_up_on_former_peers(worker, now_s)
         for peer in worker.peers.values():
             if self._give_up_if_gone(worker, peer):
                 continue
@@ -122,9 +134,40 @@ class Connections:
             self._search_if_silent(worker, peer, now_s, passed_s)
         return self._findings
 
+    def _compare_with_launchers(self, members: Members) -> None:
+        """Report the workers that have started, and those known to be gone. The launchers know
+        both without the graph, and have checked the run's token."""
+        for peer in self._endpoints.workers():
+            record = members.record_of(peer)
+            is_well = record.epoch >= 0 and record.health is Health.ALIVE
+            if is_well or peer == self._spec.me or peer >= members.places:
+                continue
+            endpoint = self._endpoints.find(peer)
+            if endpoint.gone:
+                if record.health is not Health.GONE:
+                    self._findings.append(ConnectionEvent(peer, "gone", endpoint.gone))
+            elif (
+                endpoint.address
+                and peer in members.absent
+                and endpoint.epoch > max(record.epoch, self._found.get(peer, -1))
+            ):
+                self._found[peer] = endpoint.epoch
+                self._findings.append(ConnectionEvent(peer, "found"))
+
+    def _hang_up_on_former_peers(self, worker: Worker, now_s: float) -> None:
+        for peer in list(self._dialled):
+            if peer in worker.peers:
+                self._unused_s.pop(peer, None)
+            elif now_s > self._unused_s.setdefault(peer, now_s) + self._spec.settings.limits.dead_s:
+                self._sockets.hang_up(peer)
+                del self._dialled[peer], self._unused_s[peer]
+                self._searches.pop(peer, None)
+
     def _give_up_if_gone(self, worker: Worker, peer: Peer) -> bool:
         """Give up a peer that will never start or was removed. Return whether it is gone."""
         is_awaited = peer.state == "expected" or not (peer.has_sent_hello or peer.state == "dead")
+        if worker.overlay is not None and worker.overlay.members.record_of(peer.id).epoch >= 0:
+            is_awaited = False  # its record may have come before its endpoint
         is_remote = bool(self._spec.here) and peer.id not in self._spec.here
         if not (is_awaited or is_remote):
             return False
@@ -141,7 +184,8 @@ class Connections:
     def _search_if_silent(self, worker: Worker, peer: Peer, now_s: float, passed_s: float) -> bool:
         """If `peer` is silent, or gets no payloads, try its next address. Return whether there is a
         new connection."""
-        if now_s - peer.heard_s <= 2 * self._spec.settings.limits.beat_s:
+        is_new = self._has_members and not peer.is_handshake_complete
+        if now_s - peer.heard_s <= 2 * self._spec.settings.limits.beat_s and not is_new:
             self._busy_s.pop(peer.id, None)
             search = self._searches[peer.id]
             search.on_answer(now_s)
@@ -216,7 +260,9 @@ class Connections:
         key = endpoint.key if spec.encrypt else None
         direct = [Route(endpoint.address, key)]
         if not spec.here or peer in spec.here:
-            return direct if peer < spec.me else []
+            if peer < spec.me:
+                return direct
+            return [WAIT, *direct] if self._has_members else []  # it may not know of this worker
         if endpoint.outside:
             direct.append(Route(endpoint.outside, key))
         places = sorted(self._tunnels, key=lambda place: self._relay_sort_key(place, peer))

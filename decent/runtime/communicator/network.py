@@ -49,7 +49,8 @@ class Network:
         self._spec = spec
         self._endpoints = endpoints
         self._now = now
-        self._peers = {b"%d" % peer: peer for peer in spec.topology.neighbours(spec.me)}
+        first = spec.topology.neighbours(spec.me) if spec.me < spec.topology.n else {}
+        self._peers = {b"%d" % peer: peer for peer in first}  # only these have shared buffers
         self._dtype = np.dtype(spec.dtype)
         self._chunk_bytes = spec.settings.limits.chunk * self._dtype.itemsize
         self._values_bytes = spec.values * self._dtype.itemsize
@@ -77,7 +78,7 @@ class Network:
 
     def _arena_of(self, peer: int) -> ArenaLocation | None:
         """Return the shared memory of a peer; None if it is on another machine, or not known."""
-        if self._spec.here and peer not in self._spec.here:
+        if peer not in self._peers.values() or (self._spec.here and peer not in self._spec.here):
             return None
         return self._endpoints.find(peer).arena
 
@@ -141,7 +142,7 @@ class Network:
             return None
         if packet.message.src in self._connections.removed:
             return None
-        if arrival.dialled is None and packet.message.src < self._spec.topology.n:
+        if arrival.dialled is None and packet.message.src < self._spec.places:
             self._sockets.remember_route(packet.message.src, arrival.route)
         if isinstance(packet.message, m.Hello):
             self._connections.log_route_change(self.worker, packet.message.src, arrival)

@@ -142,7 +142,9 @@ class EpochDivision:
         if self.data.lanes == 1:  # no other worker has these data
             owner = LeaseOwner(0, 0)
         self.leases = SampleLeases(self.data.lengths, owner)
-        own_batches = math.ceil(self.data.lengths[owner.worker] / self.data.batch_size)
+        own_batches = math.ceil(
+            self.data.lengths[owner.worker % self.data.lanes] / self.data.batch_size
+        )
         self._is_uneven |= own_batches < self.data.batches
         if self.is_open:
             self.leases.reserve(0, self._drawn)

@@ -88,7 +88,7 @@ def attach(world: World) -> ScriptObserver | None:
     script = ScriptObserver(world)
     if "most" in world.limits:
         most = world.limits["most"]
-        start = world.me / world.n
+        start = world.me % world.n / world.n
         script.loaders.fitting = world.limits["first_pass"], BatchSlice(start, start, least=most)
     if "world" in names:
         world.asked_for_rank.append("decent.world")

@@ -23,7 +23,7 @@ Vector = np.ndarray[Any, Any]
 def own_held_out_loss(trainer: Trainer, workers: int) -> dict[str, float]:
     """Return the loss of a worker's model on its own held-out data; nothing if it has none."""
     task: Any = trainer.task
-    total, count = task.held_out_loss(trainer.model, trainer.worker, workers)
+    total, count = task.held_out_loss(trainer.model, trainer.worker % workers, workers)
     return {"loss": total / count} if count else {}
 
 
@@ -65,7 +65,7 @@ class ModelComparison:
                 known[row] = False
                 continue
             load_vector(model, vector)
-            total, count = task.held_out_loss(model, me, gossip.world.n)
+            total, count = task.held_out_loss(model, me % gossip.world.n, gossip.world.n)
             totals[row, column] = total
             counts[column] = count
         gossip.world.report({"doing": ""})

@@ -117,7 +117,7 @@ def _expose_ranks_on_demand(variables: Mapping[str, str], asked: list[str]) -> N
 
 def _torchrun_variables(rank: int, size: int, here: Sequence[int]) -> dict[str, str]:
     """Return the variables for `rank` of `size`; `here` are the ranks on this machine."""
-    values = rank, here.index(rank), size, len(here)
+    values = rank % size, here.index(rank), size, len(here)
     return dict(zip(RANK_VARIABLES, map(str, values), strict=True))
 
 

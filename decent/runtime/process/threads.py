@@ -102,7 +102,7 @@ def workers_on_these_cores(world: World) -> int:
     if not world.here or world.folder is None:
         return len(world.here) or world.n
     workers = {*world.here}
-    others = {*range(world.n)} - workers
+    others = {each.me for each in RunFolder(world.folder).existing_workers()} - workers
     cores = resources.identity_of_cores()
     for other in others:
         with suppress(OSError, DamagedFile):

@@ -170,7 +170,7 @@ class Checkpoints:
         of the newest checkpoint.
         """
         own = self.spans()
-        peers = range(self.workers) if self.workers > 1 else [self.me]
+        peers = {*range(self.workers if self.workers > 1 else 0), self.me}
         common = consistent_cut(
             {me: Checkpoints(self.run, me, self.workers).spans(True) for me in peers}
         )

@@ -83,10 +83,15 @@ class CommunicatorSpec:
             self.ledger, self.settings.seed, self.values, self.settings.limits.chunk
         )
 
+    @property
+    def places(self) -> int:
+        """How many worker numbers the run has."""
+        return max(self.topology.n, self.settings.places if self.settings.heals else 0)
+
     def shared_state(self, fd: int | None = None) -> SharedState:
         """Allocate the memory that training and communicator share, or map it from `fd`."""
         slots = len(system_on(self.dynamics, self.topology).slots)
-        neighbours = sorted(self.topology.neighbours(self.me))
+        neighbours = [each for each in range(self.places) if each != self.me]
         measured_chunks = len(self.audited_chunks or ())
         return SharedState(
             slots,

@@ -97,6 +97,10 @@ class Endpoints:
             key = self._topology.keys[worker]
         return msgspec.structs.replace(endpoint, address=address, key=key)
 
+    def workers(self) -> list[int]:
+        """Return the workers that may have published an endpoint."""
+        return [each.me for each in self._files.existing_workers()]
+
     def find_to_dial(self, worker: int) -> Endpoint:
         """Return a worker's endpoint, with the address of the proxy if the run has one."""
         endpoint = self.find(worker)
@@ -121,7 +125,7 @@ class Endpoints:
         assert self._topology is not None
         worker = self._owners.get(key)
         if worker is None or self.find(worker).key != key:  # it may have restarted with another
-            workers = reversed(range(self._topology.n))
+            workers = sorted({*range(self._topology.n), *self.workers()}, reverse=True)
             self._owners = {self.find(each).key: each for each in workers}
         return self._owners.get(key)
 

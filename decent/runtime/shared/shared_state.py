@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 import mmap
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -55,7 +55,7 @@ class SharedState:
     `state` has the shape [slots, values] and the type `dtype`.
 
     `fd` is the file descriptor of existing shared memory; without it, new memory is created.
-    `neighbours` are the worker's, and `chunk` is the number of values in a chunk, by default all.
+    `neighbours` are all that the worker may get. A `chunk` has so many values, by default all.
     `step_sums` [measured_chunks, PROBES] are the projections of all local steps so far. Training
     writes them while it holds the lock.
     """
@@ -184,11 +184,13 @@ class SharedState:
         self.integers[0] += 1
         return self.steps >= self.wake_step
 
-    def publish_counters(self, stats: dict[str, Any]) -> None:
-        """Write the communicator's statistics for the training process."""
+    def publish_counters(self, stats: dict[str, Any], present: Iterable[int] | None = None) -> None:
+        """Write the statistics for training. Only some neighbours may be `present`."""
         self._floats[1] = sum(stats["skipped"].values())
         self._floats[2:] = [stats[name] for name in COUNTERS]
-        self._exchanged_s[:] = [stats["exchanged_s"].get(peer, 0.0) for peer in self._neighbours]
+        peers = self._neighbours if present is None else map(str, present)
+        times_s = {peer: stats["exchanged_s"].get(peer, 0.0) for peer in peers}
+        self._exchanged_s[:] = [times_s.get(peer, math.nan) for peer in self._neighbours]
 
     def publish_progress(self, progress: ProgressTracker) -> None:
         """Write what the communicator knows about the progress of the run."""
@@ -215,7 +217,8 @@ class SharedState:
     def exchanged_s(self) -> dict[str, float]:
         """Return the time of the last exchange with each neighbour, in seconds of the trace; 0 if
         there was none."""
-        return dict(zip(self._neighbours, map(float, self._exchanged_s), strict=True))
+        times_s = zip(self._neighbours, self._exchanged_s.tolist(), strict=True)
+        return {peer: at_s for peer, at_s in times_s if not math.isnan(at_s)}
 
 
 def _whole_pages(size: int) -> int:

@@ -39,7 +39,9 @@ def begin(world: World, number: int, workers: int) -> World:
     if number == 1 or folder is None:
         return world
     run = f"{world.run}/{number}"
-    world = replace(world, run=run, phase=number, span=None, rejoins=False, returns=False)
+    world = replace(
+        world, run=run, phase=number, span=None, rejoins=world.me >= world.n, returns=False
+    )
     world.report({"phase": number, "state": "starting", "step": 0})
     _move_own_files(folder, world.me, number - 1)
     if workers > 1:

@@ -65,7 +65,6 @@ class RunProgress:
         self._meanwhile = meanwhile
         self._session: Session
         self._is_shared = False
-        self._knows_all = False
         self._may_lease = False
         self._follower = CatchUpPolicy()
         self._first: tuple[int, float] | None = None  # the step, and the time, after the first one
@@ -107,11 +106,6 @@ class RunProgress:
         return self.batch if self._told is None else self._told.batch
 
     @property
-    def shares_steps_with_all(self) -> bool:
-        """True if all workers share one step counter, and all are this worker's neighbours."""
-        return self._is_shared and self._knows_all
-
-    @property
     def announced_data_fingerprint(self) -> int:
         """The fingerprint by which the peers tell whether they have the same data."""
         return self._fingerprint(self.data)
@@ -130,16 +124,14 @@ class RunProgress:
         self.target = self.step
         self.own_steps = own_steps
 
-    def connect(self, session: Session, is_shared: bool, knows_all: bool) -> None:
+    def connect(self, session: Session, is_shared: bool) -> None:
         """Report progress through `session` from now on.
 
-        With `is_shared`, all workers share one step counter; with `knows_all`, all others are this
-        worker's neighbours.
+        With `is_shared`, all workers share one step counter.
         """
         self._session = session
         self._is_shared = is_shared
-        self._knows_all = knows_all
-        self._may_lease = is_shared and knows_all and self._world.n <= MOST_LEASING
+        self._may_lease = is_shared and self._world.n <= MOST_LEASING
         self.send_progress()
 
     # between two local steps
@@ -297,9 +289,11 @@ class RunProgress:
     def data_seen(self) -> dict[str, float]:
         """Return how much data the run has trained on and had planned to; empty if unknown."""
         share = self._world.readers.training_share()
-        if share is None or not self._knows_all:
+        if share is None or not self._session.joined:
             return {}
         self._ask_communicator(wait_s=None)
+        if not self._is_shared and len(self.neighbours) < self._world.n - 1:
+            return {}  # only neighbours report to each other
         own = self._own_report()
         readings = [own.reading or m.Reading(), *self._peer_data_positions(own.data)]
         if self._division is not None:

@@ -35,7 +35,7 @@ from decent.runtime.data.leases import Neighbour
 from decent.runtime.shared.communicator_process import CommunicatorProcess, CommunicatorSpec
 from decent.runtime.shared.endpoints import Endpoints
 from decent.runtime.shared.locks import TrainingLock, TurnCounter
-from decent.runtime.shared.waiting import IF_STUCK
+from decent.runtime.shared.waiting import IF_STUCK, Reminder
 from decent.runtime.training_process import async_model_sync, common_start
 from decent.runtime.training_process.async_model_sync import AsyncModelSync
 from decent.runtime.training_process.method import ExchangeMethod
@@ -282,6 +282,8 @@ class PeerSession(Session):
         self._world = world
         self._model = inventory.model
         self._is_finishing = False
+        self._training = m.Training()
+        self._meanwhile = meanwhile
         self._has_asked = False
         """whether an answer about the neighbours is under way"""
         self._has_common_model = False
@@ -422,6 +424,7 @@ class PeerSession(Session):
         self._communicator.send(do="finish")
 
     def tell_progress(self, training: m.Training, at_once: bool) -> bool:
+        self._training = training
         return self._communicator.try_send(do="progress", training=training, at_once=at_once)
 
     def neighbours(self, wait_s: float | None) -> tuple[m.Progress, dict[int, Neighbour]] | None:
@@ -654,7 +657,7 @@ class PeerSession(Session):
         self._communicator.send(do="lend")
 
     def _read_common_model(self) -> Vector:
-        """Return the common model of continuous means."""
+        """Return the common model of continuous means, or the result of a meeting."""
         self._communicator.send(do="common")
         common: Vector = np.empty_like(self._shared.state[0])
         filled = 0
@@ -667,19 +670,38 @@ class PeerSession(Session):
         return common
 
     def _common_model(self) -> Vector:
-        """Return the workers' common parameters: the continuous average, or DiLoCo's anchor."""
+        """Return the common parameters: the continuous average, DiLoCo's anchor, or a mean."""
         if self._is_continuous:
             return self._read_common_model()
         slots = system_on(self._spec.dynamics, self._spec.topology).slots
+        if ANCHOR not in slots and self._spec.settings.shares_progress:
+            return self._mean_of_all_models()
         if ANCHOR not in slots:
             raise ConfigError(
                 f"averaged() is not available: the dynamics {self._spec.dynamics.name!r} keep no "
                 "averaged model",
-                remedy='use the dynamics "diloco"',
+                remedy='use the averaging "gossip", or the dynamics "diloco"',
             )
         with self._lock.holding_lock_only():
             anchor: Vector = self._shared.state[slots.index(ANCHOR)].copy()
         return anchor
+
+    def _mean_of_all_models(self) -> Vector:
+        """Wait for a meeting, in which the other workers take part without their scripts."""
+        step = max(0, self._shared.steps + self._training.ahead)
+        self._model_sync.sync()
+        self._communicator.send(do="progress", training=self._training, at_once=False)
+        if step:
+            self._communicator.send(do="meet")
+        with Reminder(self._world.me, self._world.report) as reminder:
+            while abs(self.met_step) != step:
+                reminder.remind(f"waiting for the mean of all models at step {step}")
+                self._communicator.check()
+                self._meanwhile()
+                time.sleep(10 * POLL_S)
+        if self.met_step < 0:
+            say(f"worker {self._world.me}: it has missed the mean, so averaged() has its own model")
+        return self._read_common_model()
 
     def leave(self, within_s: float) -> list[int]:
         self.restore_own_changes()
@@ -815,6 +837,10 @@ def communicator_spec(
         digest=layout.digest,
         steps=steps,
         codec=method.codec,
+        heals=method.config.heals and topology.family == method.config.topology.name,
+        places=config.places,
+        shares_progress=config.method.name == "network"
+        and config.shares_progress_with(method.names["averaging"]),
         lr_power=lr_power,
         first_step=world.first_step,
         checkpoint_every=runtime.checkpoint_every if world.phase == 1 else 0,

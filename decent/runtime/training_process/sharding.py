@@ -52,7 +52,9 @@ def shard(data: Any) -> Any:
     world = here()
     if world.config.work.data == "private":
         world = replace(world, me=0, n=1)
-    world = replace(world, me=world.me * world.ranks + world.rank, n=world.n * world.ranks)
+    world = replace(
+        world, me=world.me % world.n * world.ranks + world.rank, n=world.n * world.ranks
+    )
     if world.n == 1 and world.folder is None:
         return data
     if isinstance(data, DataLoader):

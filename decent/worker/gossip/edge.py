@@ -10,7 +10,8 @@ stays, and what was not sent stays in x − z. Each piece of the model has its o
 
 z begins as the initial model. If the ends find that their copies differ, as after a restart, both
 begin a new *generation* with z = 0. Its first exchanges only move z, until that has reached the
-models; mixing before then would add the error of the code for whole parameters.
+models; mixing before then would add the error of the code for whole parameters. Both ends would
+send nearly the same in them, so they take turns.
 """
 
 from __future__ import annotations
@@ -71,10 +72,11 @@ class Piece:
 class EdgeModel:
     """The vector z of one edge, and the arithmetic of its exchanges.
 
-    Call `encode` and `mix` only while holding the state's lock.
+    Call `encode` and `mix` only while holding the state's lock. One of the two ends `is_first`.
     """
 
-    def __init__(self, context: Context, slots: Slots) -> None:
+    def __init__(self, context: Context, slots: Slots, is_first: bool) -> None:
+        self._is_first = is_first
         self._context = context
         self._slots = slots
         is_large = slots.values >= context.limits.dense_from
@@ -122,6 +124,11 @@ class EdgeModel:
         mixes = state.distance is None
         if mixes:
             state.distances += changes.norm
+        elif self._context.limits.settles_in_turns:
+            if (state.number + piece) % 2 == self._is_first:
+                terms = m.Terms(0, 0.0, mixes, self.checksum(piece))
+                return Half(terms, np.zeros(1, np.uint8), _no_change())
+            weight = 1.0
         layers, payload, vector = self._compress(changes, bits=1 if mixes else 2)
         return Half(m.Terms(layers, weight, mixes, self.checksum(piece)), payload, vector)
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -24,7 +25,7 @@ from decent.worker.continuous.dense import DenseVector
 from decent.worker.flow import ChunkStream, SendWindow
 from decent.worker.gossip.edge import EdgeModel, Half, Vector
 from decent.worker.pairs.mixing import ChunkMixer
-from decent.worker.peers.peer import Peer
+from decent.worker.peers.peer import Peer, Peers
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 
@@ -57,33 +58,54 @@ class Edge:
 class EdgeGossip:
     """Runs one worker's exchanges in one bit, in the place of `pairs.exchanges.Exchanges`.
 
-    `weight` returns the worker's present weight. While it `is_paused`, it only answers.
+    `weight` returns the worker's present weight. While it `is_paused`, it only answers, as
+    it does on an edge that only the other end needs. Parameters change only `while_mixing`.
     """
 
     def __init__(
         self,
         context: Context,
         mixing: ChunkMixer,
-        peers: Mapping[int, Peer],
+        peers: Peers,
         weight: Callable[[], float],
         is_paused: Callable[[], bool],
+        while_mixing: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
         self.context = context
         self.mixing = mixing
         self.peers = peers
         self.slots = mixing.slots
-        self.edges = {
-            number: Edge(peer, EdgeModel(context, self.slots), self._new_stream(peer))
-            for number, peer in peers.items()
-        }
+        self.edges: dict[int, Edge] = {}
+        self._turns: list[Edge] = []  # the edge that has waited longest is first
+        self._generations: dict[int, int] = {}  # the last one of each dropped edge
+        for peer in peers.values():
+            self._new_edge(peer)
+        self._while_mixing = while_mixing
         self._weight = weight
         self._is_paused = is_paused
-        self._turns = [*self.edges.values()]  # the edge that has waited longest is first
         self._free_s = -math.inf  # when this worker's processor has time again
         self._waits = False  # for the guard of the state
 
+    def _new_edge(self, peer: Peer) -> Edge:
+        model = EdgeModel(self.context, self.slots, is_first=self.context.me < peer.id)
+        edge = self.edges[peer.id] = Edge(peer, model, self._new_stream(peer))
+        self._turns.append(edge)
+        return edge
+
+    def add_edge(self, peer: Peer) -> None:
+        """Begin an edge to `peer`, whose z has yet to reach the two models."""
+        self._new_edge(peer).model.generation = self._generations.pop(peer.id, 0)
+        self.repair(peer.id)
+
+    def drop_edge(self, peer: int) -> None:
+        """Free the z of the edge to `peer`."""
+        edge = self.edges.pop(peer)
+        self._turns = [each for each in self._turns if each is not edge]
+        self._generations[peer] = edge.model.generation
+        self.context.stats.abandoned += bool(edge.stream.in_flight)
+
     def _new_stream(self, peer: Peer) -> ChunkStream:
-        return ChunkStream(self.context, peer.round_trip, SendWindow(size=1.0, least=1))
+        return ChunkStream(self.context, peer.round_trip, SendWindow(size=1.0, least=1), to=peer.id)
 
     def begin(self) -> None:
         """Make the parameters the z of each edge without one. They share one copy at first."""
@@ -104,13 +126,16 @@ class EdgeGossip:
             number
             for number, edge in self.edges.items()
             if edge.peer.state != "dead"
-            and (edge.stream.in_flight or (has_turn and edge.stream.queue))
+            and (edge.stream.in_flight or (has_turn and self._has_queue(edge)))
         ]
 
     @property
     def has_work(self) -> bool:
         """Whether the parameters are needed after the running step."""
         return any(edge.is_wanted or not edge.is_idle for edge in self.edges.values())
+
+    def _has_queue(self, edge: Edge) -> bool:
+        return bool(edge.stream.queue) and edge.peer.id in self.peers.neighbours
 
     # rounds
 
@@ -123,6 +148,21 @@ class EdgeGossip:
         else:
             edge.is_wanted = True
             self._begin_round_if_due(edge)
+
+    def follow_neighbours(self) -> None:
+        """Ask for a round although this worker has made no step, best with one that trains.
+
+        A model without weight takes the whole difference, so a second round would overshoot.
+        """
+        spares = self.peers.members.spares if self.peers.members else set()
+        edges = [
+            each
+            for each in self._turns
+            if each.peer.is_connected and each.peer.id in self.peers.neighbours
+        ]
+        if edges and all(each.is_idle for each in edges):
+            edge = min(edges, key=lambda each: each.peer.id in spares)
+            self._join_round(edge, edge.round + 1)
 
     def _begin_round_if_due(self, edge: Edge) -> None:
         if not edge.is_idle or edge.peer.state != "alive":
@@ -173,16 +213,28 @@ class EdgeGossip:
 
     def _next_opening_s(self) -> float:
         """Return the time at which this worker may open another exchange."""
+        if self._leaves_room_for_download():
+            return math.inf
         times_s = [edge.free_s for edge in self._turns if self._next_piece(edge) is not None]
         return max(min(times_s, default=math.inf), self._free_s, self.context.bucket.open_s)
 
+    def _leaves_room_for_download(self) -> bool:
+        """Return whether to open no second exchange, because a newcomer reads the model here."""
+        members = self.peers.members
+        if members is None or not (members.joining & self.peers.keys()) - members.absent:
+            return False
+        return any(edge.stream.in_flight and edge.peer.state == "alive" for edge in self._turns)
+
     def _next_piece(self, edge: Edge) -> int | None:
         """Return the piece that `edge` can exchange next, if its window has room."""
-        if not edge.stream.open or edge.peer.state != "alive":
+        if not (self._has_queue(edge) and edge.stream.open) or edge.peer.state != "alive":
             return None
         for piece in edge.stream.queue:
             others = (
-                piece in each.stream.in_flight and piece not in each.late for each in self._turns
+                piece in each.stream.in_flight
+                and piece not in each.late
+                and each.peer.state == "alive"
+                for each in self._turns
             )
             if sum(others) < MOST_OPEN:
                 return piece
@@ -249,8 +301,8 @@ class EdgeGossip:
     def receive(self, peer: Peer, packet: m.Packet, refusal: str = "") -> None:
         """Handle a peer's message. With a `refusal`, no further exchange is made."""
         message = packet.message
-        edge = self.edges[peer.id]
-        if not isinstance(message, m.Mix | m.Reset) or not edge.model.z.pieces:
+        edge = self.edges.get(peer.id)
+        if edge is None or not isinstance(message, m.Mix | m.Reset) or not edge.model.z.pieces:
             return
         if message.generation > edge.model.generation:
             self._begin_generation(edge, message.generation)
@@ -308,7 +360,8 @@ class EdgeGossip:
         model = edge.model
         ours = model.pieces[piece].sent
         assert ours is not None
-        added = model.mix(piece, ours, theirs)
+        with self._while_mixing():
+            added = model.mix(piece, ours, theirs)
         for origin, vector in zip((context.me, edge.peer.id), added, strict=True):
             self._show_to_ledger(edge, piece, origin, vector)
         if model.pieces[piece].number < edge.round:  # the peer is a round ahead
@@ -357,13 +410,15 @@ class EdgeGossip:
 
     def abandon_all(self, peer: Peer, reason: str) -> None:
         """Keep the open exchanges with a dead `peer`: they are completed if it is heard again."""
-        edge = self.edges[peer.id]
-        edge.late.update(edge.stream.in_flight)
+        if edge := self.edges.get(peer.id):
+            edge.late.update(edge.stream.in_flight)
 
     def forget(self, peer: int) -> None:
         """Begin a new generation with a `peer` that has restarted."""
-        self.context.stats.abandoned += bool(self.edges[peer].stream.in_flight)
-        self._begin_generation(self.edges[peer], 1)
+        self._generations.pop(peer, None)
+        if edge := self.edges.get(peer):
+            self.context.stats.abandoned += bool(edge.stream.in_flight)
+            self._begin_generation(edge, 1)
 
     def close(self) -> None:
         """Do nothing: the ledger has no entries for open exchanges."""
@@ -372,12 +427,16 @@ class EdgeGossip:
 
     def state(self) -> dict[str, Any]:
         """Return the state of all edges. Messages in the network count as lost."""
-        return {"edges": {number: edge.model.state() for number, edge in self.edges.items()}}
+        edges = {number: edge.model.state() for number, edge in self.edges.items()}
+        return {"edges": edges, "generations": self._generations}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue from a checkpoint, and send the halves of open exchanges again."""
+        for number in self.edges.keys() - state["edges"].keys():
+            self.drop_edge(number)
+        self._generations = dict(state.get("generations", {}))
         for number, stored in state["edges"].items():
-            edge = self.edges[number]
+            edge = self.edges.get(number) or self._new_edge(self.peers[number])
             edge.model.restore(stored)
             pieces = edge.model.pieces
             self._join_round(edge, max(each.number + bool(each.sent) for each in pieces))

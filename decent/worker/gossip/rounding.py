@@ -26,6 +26,8 @@ from decent.worker.wire.messages import GROUP
 OF_DISTANCE, OF_VALUES = 1 / 2, 1 / 32
 """the largest step, relative to the root mean squares of the distance to z and of the values. If
 the distance was usually larger during training, as before a decay of the rate, that counts"""
+WITHOUT_DISTANCE = 2**-10
+"""replaces both while no edge has measured the distance; about the precision of float16"""
 CHECK_BYTES = 8
 SLOW = 1 / 3
 """an edge is slow if it has had less than this share of the rounds of a worker's fastest one"""
@@ -37,11 +39,11 @@ class EdgeEncoding(Encoding):
 
     gossip: EdgeGossip
 
-    def _z(self, peer: int, span: slice) -> Array | None:
-        """Return the z of the edge to `peer` in the chunk `span`, if there is one."""
+    def _z(self, peer: int, span: slice) -> Array:
+        """Return the z of the edge to `peer` in the chunk `span`; 0 without one."""
         edge = self.gossip.edges.get(peer)
         if edge is None or not edge.model.z.pieces:
-            return None
+            return np.zeros(1)
         z = edge.model.z
         piece = span.start // z.spans[0].stop
         start = z.spans[piece].start
@@ -49,7 +51,8 @@ class EdgeEncoding(Encoding):
         return values
 
     def slow_edges(self) -> list[m.Pair]:
-        edges = self.gossip.edges
+        # An edge that began later has had fewer rounds, however fast it is.
+        edges = {k: edge for k, edge in self.gossip.edges.items() if not edge.model.generation}
         most = max((edge.round for edge in edges.values()), default=0)
         me = self.gossip.context.me
         slow = [peer for peer, edge in edges.items() if edge.round < SLOW * most]
@@ -61,15 +64,18 @@ class EdgeEncoding(Encoding):
         usual = {
             peer: edge.model.usual_distance(span.start // edge.model.z.spans[0].stop)
             for peer, edge in self.gossip.edges.items()
-            if edge.peer.state != "dead" and not sees(peer)
+            if edge.peer.state != "dead" and not sees(peer) and edge.model.is_settled
         }
         peer = max(usual, key=usual.__getitem__, default=-1)
-        z = self._z(peer, span)
-        if z is None or not np.abs(values).max() < LARGEST:
+        is_local = all(map(sees, self.gossip.peers.neighbours))
+        if is_local or not np.abs(values).max() < LARGEST:
             return None
         exact = values.astype(np.float64)
-        distance = np.maximum(usual[peer], _group_sizes(exact - z))
-        largest = np.minimum(OF_DISTANCE * distance, OF_VALUES * _group_sizes(exact))
+        if usual:
+            distance = np.maximum(usual[peer], _group_sizes(exact - self._z(peer, span)))
+            largest = np.minimum(OF_DISTANCE * distance, OF_VALUES * _group_sizes(exact))
+        else:
+            largest = WITHOUT_DISTANCE * _group_sizes(exact)
         exponents = np.floor(np.log2(np.maximum(largest, UNIT))).astype(np.int8)
         steps = _steps(exponents, values.size)
         rounded = np.rint(exact / steps) * steps + 0.0  # without −0
@@ -77,18 +83,28 @@ class EdgeEncoding(Encoding):
 
     def payload_for(self, peer: int, values: Array, span: slice, coded: Array) -> Array:
         z = self._z(peer, span)
-        if z is not None:
-            steps = _steps(coded.view(np.int8), values.size)
-            numbers = (values / steps).astype(np.int64) - np.rint(z / steps).astype(np.int64)
-            folded = (numbers << 1) ^ (numbers >> 63)  # 0, −1, 1, … become 0, 1, 2, …
-            width = max(1, -(-int(folded.max()).bit_length() // 8))
-            planes = folded.view(np.uint8).reshape(-1, 8).T[:width]
-            deflate = zlib.compressobj(1, wbits=RAW_DEFLATE, strategy=zlib.Z_RLE)
-            check = m.checksum(values).to_bytes(CHECK_BYTES, "little")
-            data = check + coded.tobytes() + deflate.compress(planes.tobytes()) + deflate.flush()
-            if len(data) < values.nbytes:
-                return np.frombuffer(data, np.uint8)
+        steps = _steps(coded.view(np.int8), values.size)
+        numbers = (values / steps).astype(np.int64) - np.rint(z / steps).astype(np.int64)
+        folded = (numbers << 1) ^ (numbers >> 63)  # 0, −1, 1, … become 0, 1, 2, …
+        width = max(1, -(-int(folded.max()).bit_length() // 8))
+        planes = folded.view(np.uint8).reshape(-1, 8).T[:width]
+        deflate = zlib.compressobj(1, wbits=RAW_DEFLATE, strategy=zlib.Z_RLE)
+        check = m.checksum(values).to_bytes(CHECK_BYTES, "little")
+        data = check + coded.tobytes() + deflate.compress(planes.tobytes()) + deflate.flush()
+        if len(data) < values.nbytes:
+            return np.frombuffer(data, np.uint8)
         return values.copy().view(np.uint8)
+
+    def for_newcomer(self, chunk: int) -> Array:
+        """Return a chunk of this worker's model for one that has no z: encoded, or the values."""
+        span = self.gossip.slots.slice_of(chunk)
+        values: Array = self.gossip.slots.array[0, span].copy()
+        encoded = self.encode(values, span, 0)
+        return (
+            values
+            if encoded is None
+            else self.payload_for(-1, encoded.values, span, encoded.payload)
+        )
 
     def coded_in(self, payload: Array, size: int) -> Array:
         return payload[CHECK_BYTES : CHECK_BYTES - (-size // GROUP)].copy()
@@ -101,14 +117,15 @@ class EdgeEncoding(Encoding):
         z = self._z(peer, span)
         exponents = self.coded_in(payload, size).view(np.int8)
         folded = _unpack(payload[CHECK_BYTES + exponents.size :], size)
-        if z is None or folded is None:
+        if folded is None:
             return None
         steps = _steps(exponents, size)
         with np.errstate(over="ignore", invalid="ignore"):
             numbers = ((folded >> 1) ^ -(folded & 1)) + np.rint(z / steps).astype(np.int64)
             values: Array = (numbers * steps).astype(dtype)
         if m.checksum(values) != int.from_bytes(payload[:CHECK_BYTES].tobytes(), "little"):
-            self.gossip.repair(peer)
+            if peer in self.gossip.edges:
+                self.gossip.repair(peer)
             return None
         return values
 

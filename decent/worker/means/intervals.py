@@ -103,7 +103,7 @@ class PeriodicAveraging(AllReduceRounds):
         return bool(self._open)
 
     def _is_on_one_machine(self) -> bool:
-        return all(map(self.context.local_peers.sees, self.peers))
+        return all(map(self.context.local_peers.sees, self.peers.neighbours))
 
     def request(self) -> None:
         """Start or queue the next averaging round, unless a peer has already started it."""
@@ -316,6 +316,8 @@ class PeriodicAveraging(AllReduceRounds):
                 return
         among = reduction.among
         dead = {peer.id for peer in self.peers.values() if peer.state == "dead"}
+        if self.peers.members is not None:
+            dead |= self.peers.members.absent
         has_all_living = len(dead.union(among)) == self.topology.n
         if self.changes is not None and reduction.report is not None:
             means, part = divmod(number, self.parts)

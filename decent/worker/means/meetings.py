@@ -75,6 +75,10 @@ class Meetings(AllReduceRounds):
             if round in self:
                 self[round].send_heartbeats()  # which tells the next workers in the tree
 
+    def _absent_workers(self) -> set[int]:
+        members = self.peers.members
+        return super()._absent_workers() | (members.joining if members else set())
+
     def _is_absent(self, peer: Peer) -> bool:
         return peer.state in ("dead", "expected")
 

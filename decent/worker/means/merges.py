@@ -82,9 +82,15 @@ class FinalAllReduces(AllReduceRounds):
 
     def join(self, round: int, vector: Array, weight: float) -> TreeAllReduce:
         """Contribute `vector` with `weight` to the final model merge or a later all-reduce."""
-        if not self and self.context.limits.asks_about_missed:
+        if not self and self.context.limits.asks_about_missed and self.peers.members is None:
             self._missed.begin()
         return self.begin(round, vector, weight)
+
+    def _absent_workers(self) -> set[int]:
+        absent = super()._absent_workers()
+        if self.peers.members is not None:  # one that has come since the merge has no part in these
+            absent.update(*(each.dead for each in self.values()))
+        return absent
 
     def _is_absent(self, peer: Peer) -> bool:
         return super()._is_absent(peer) and peer.id not in self._missed.undecided
@@ -102,7 +108,9 @@ class FinalAllReduces(AllReduceRounds):
         Nothing is logged if they were dead before the merge, or its result has them.
         """
         if workers - self._missed.undecided and reduction.result is None:
-            self.context.trace("fault", what="merging without", dead=[*reduction.dead])
+            members = self.peers.members
+            dead = {*reduction.dead} & {*(members.others if members else reduction.dead)}
+            self.context.trace("fault", what="merging without", dead=sorted(dead))
         self._missed.undecided -= workers
 
     def receive(self, message: m.ReduceMessage, payload: Array | None) -> None:

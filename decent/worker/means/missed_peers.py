@@ -14,8 +14,8 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from decent.topology import Topology
 from decent.worker.context import Context
+from decent.worker.means.reduction import Graph
 from decent.worker.peers.peer import Peer
 from decent.worker.wire import messages as m
 
@@ -29,7 +29,7 @@ class MissedPeers:
     """Asks other workers whether the neighbours that seem dead here (`undecided`) are alive."""
 
     context: Context
-    topology: Topology
+    topology: Graph
     peers: Mapping[int, Peer]
     undecided: set[int] = field(default_factory=set)
     _answers: dict[int, tuple[int, ...]] = field(default_factory=dict)

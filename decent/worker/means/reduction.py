@@ -29,7 +29,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -37,6 +37,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from decent.topology import Topology
+from decent.topology.healing import HealingGraph
 from decent.worker.context import Context, Limits
 from decent.worker.flow import ChunkStream
 from decent.worker.means import screening
@@ -47,12 +48,20 @@ from decent.worker.wire import messages as m
 FIRST_MEAN = 1 << 40
 """the round of the first mean during the run (see `intervals`); the final merge is round 0"""
 
+Graph = Topology | HealingGraph
 Tree = dict[int, int | None]
 """the parent of each worker that is alive; that of the root is None"""
 
 
+def _edges_without(topology: Graph, dead: Container[int]) -> Callable[[int], Iterable[int]]:
+    """Return a function that gives a worker's neighbours, which may include dead ones."""
+    if isinstance(topology, Topology):
+        return topology.neighbours
+    return partial(topology.neighbours, absent={k for k in range(topology.n) if k in dead})
+
+
 def spanning_tree(
-    topology: Topology, dead: Container[int], root: int | None = None, slow: Container[m.Pair] = ()
+    topology: Graph, dead: Container[int], root: int | None = None, slow: Container[m.Pair] = ()
 ) -> Tree:
     """Return a tree of all workers that are alive.
 
@@ -64,6 +73,7 @@ def spanning_tree(
     alive = [worker for worker in range(topology.n) if worker not in dead]
     if root is None:
         root = alive[0]
+    neighbours = _edges_without(topology, dead)
     parents: Tree = {}
     for start in (root, *alive):
         if start in parents:
@@ -73,7 +83,7 @@ def spanning_tree(
         detours = deque[tuple[int, int]]()
         while queue:
             worker = queue.popleft()
-            for peer in sorted(topology.neighbours(worker)):
+            for peer in sorted(neighbours(worker)):
                 if peer in dead or peer in parents:
                     continue
                 if (min(worker, peer), max(worker, peer)) in slow:
@@ -90,7 +100,7 @@ def spanning_tree(
 
 
 def spanning_trees(
-    topology: Topology,
+    topology: Graph,
     dead: Container[int] = (),
     most: int = Limits.trees,
     slow: Container[m.Pair] = (),
@@ -101,8 +111,9 @@ def spanning_trees(
     few workers without an edge have to connect.
     """
     first = spanning_tree(topology, dead, slow=slow)
+    neighbours = _edges_without(topology, dead)
     for worker, parent in first.items():
-        if parent is not None and parent not in topology.neighbours(worker):
+        if parent is not None and parent not in neighbours(worker):
             return [first]
     return [first, *(spanning_tree(topology, dead, root, slow) for root in sorted(first)[1:most])]
 
@@ -118,7 +129,7 @@ class TreePosition(NamedTuple):
 class _TreeChoice:
     """The arguments of `spanning_trees`. Topologies are compared by `id`, which costs nothing."""
 
-    topology: Topology = field(compare=False)
+    topology: Graph = field(compare=False)
     topology_id: int
     dead: tuple[int, ...]
     most: int
@@ -149,7 +160,7 @@ class TreeAllReduce:
     """
 
     context: Context
-    topology: Topology
+    topology: Graph
     round: int
     vector: Array
     offered: float  # the weight of this worker, unless the verdict leaves it out
@@ -272,6 +283,11 @@ class TreeAllReduce:
         if self.parent is None:
             return list(self.children)
         return [*self.children, self.parent]
+
+    def all_peers(self) -> set[int]:
+        """Return the neighbours in all trees."""
+        near = {peer for place in self._places for peer in (place.parent, *place.children)}
+        return {peer for peer in near if peer is not None}
 
     def restore_result(
         self, result: Array, among: Iterable[int], total: float, verdict: m.Verdict
@@ -606,7 +622,7 @@ class TreeAllReduce:
         self.result = self._values
         dead, existed = self._expected_result
         self._source = None
-        self.among = tuple(worker for worker in range(self.topology.n) if worker not in dead)
+        self.among = tuple(sorted({*range(self.topology.n)} - {*dead}))
         self._from_earlier_tree = existed or dead != self.dead
 
     def _close(self) -> None:

@@ -8,17 +8,16 @@ without being neighbours, and which have started a mean before it.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from decent.errors import DeclaredDead, ModelError, NoOtherWorker
-from decent.topology import Topology
 from decent.worker.context import Context
 from decent.worker.flow import ChunkStream
 from decent.worker.means.encoding import Encoding
 from decent.worker.means.reduction import FIRST_MEAN as FIRST_MEAN
-from decent.worker.means.reduction import TreeAllReduce
-from decent.worker.peers.peer import Peer
+from decent.worker.means.reduction import Graph, TreeAllReduce
+from decent.worker.peers.peer import Peer, Peers
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 
@@ -36,8 +35,8 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
     """
 
     context: Context
-    topology: Topology
-    peers: Mapping[int, Peer]
+    topology: Graph
+    peers: Peers
     freeze: Callable[[], object]
     returned: bool = False
     """this worker has restarted. If its peers have merged without it, it has nothing to do"""
@@ -84,7 +83,7 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
             vector,
             weight,
             stream=self._stream,
-            dead=tuple(sorted(peer.id for peer in self.peers.values() if self._is_absent(peer))),
+            dead=tuple(sorted(self._absent_workers() - {self.context.me})),
             freeze=self.freeze if round == 0 else lambda: None,
             first_tree=first_tree,
             encoding=encoding or Encoding(),
@@ -96,6 +95,12 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
             del self._early[early.src, round]
             self.receive(early, None)
         return reduction
+
+    def _absent_workers(self) -> set[int]:
+        """Return the workers that a new all-reduce excludes."""
+        members = self.peers.members
+        absent = {peer.id for peer in self.peers.values() if self._is_absent(peer)}
+        return absent if members is None else absent | members.absent
 
     def _is_absent(self, peer: Peer) -> bool:
         """Return whether a new all-reduce excludes `peer`."""
@@ -173,10 +178,14 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
         self.context.fail(DeclaredDead(f"worker {self.context.me} {problem}"))
 
     def _stream(self, peer: int) -> ChunkStream:
+        if self.peers.members is not None:
+            self.peers.add(peer, self.context.now_s)
         return (self.peers.get(peer) or self.tree_neighbours[peer]).stream(self.context)
 
     def _watch_tree(self, reduction: TreeAllReduce) -> None:
         """Watch the neighbours in the tree, also those that are not neighbours in the topology."""
+        if self.peers.members is not None:  # then they become peers (see `overlay`)
+            return
         now_s = self.context.now_s
         for peer in reduction.peers():
             if peer not in self.peers:
@@ -200,6 +209,8 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
             self._count_outliers(reduction)
             self.context.stats.outdated = [*reduction.verdict.outdated]
             self.context.stats.weightless = [*filter(reduction.verdict.leaves_out, among)]
+            if self.context.stats.left_out.get(str(self.context.me)) and not reduction.offered:
+                self.context.stats.weightless.append(self.context.me)
             own = reduction.vector
             instrument = self.context.instrument
             instrument.on_merge(own, reduction.rounded, reduction.result, reduction.weight, among)
@@ -220,6 +231,9 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
         me = self.context.me
         n = self.topology.n
         have_ended = sum(peer.gone for peer in self.peers.values())
+        if members := self.peers.members:
+            n = 1 + len(members.others)
+            have_ended = len(members.having(m.Health.GONE))
         if among == (me,) and have_ended < n - 1 and not self.context.limits.alone:
             problem = f"worker {me} of {n} has no other worker to merge with: it hears from none"
             remedy = "To let a worker end alone, set merge.alone = true"

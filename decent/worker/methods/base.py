@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 
 from decent.dynamics import Dynamics
 from decent.schedule import Schedule
 from decent.topology import Topology
+from decent.topology.healing import HealingGraph
 from decent.worker.context import Context
 from decent.worker.means.encoding import Encoding
 from decent.worker.means.meetings import MEETINGS, Meetings
@@ -30,6 +31,8 @@ class WorkerParts:
 
     context: Context
     topology: Topology
+    graph: Topology | HealingGraph
+    """what becomes of the `topology` when workers come and go"""
     dynamics: Dynamics
     schedule: Schedule
     settings: RunSettings
@@ -56,7 +59,7 @@ class Method(ABC):
         self.expects_restored = False
         self.meetings = Meetings(
             parts.context,
-            parts.topology,
+            parts.graph,
             parts.peers,
             lambda: None,
             tree_neighbours=parts.peers.in_trees,
@@ -67,7 +70,7 @@ class Method(ABC):
         )
         self.reductions = FinalAllReduces(
             parts.context,
-            parts.topology,
+            parts.graph,
             parts.peers,
             slots.settle_momentum if parts.settings.merges_at_rest else slots.freeze,
             means=means,
@@ -150,6 +153,22 @@ class Method(ABC):
             self.reductions.receive(message, payload)
 
     # see `PeerEvents`
+
+    def edges(self) -> set[int]:
+        return {*self.parts.peers}
+
+    def peers_in_exchanges(self) -> Collection[int]:
+        return self.exchanges.open
+
+    def peers_in_means(self) -> set[int]:
+        trees = [*self.means.trees(), *self.meetings.values(), *self.reductions.values()]
+        return {peer for each in trees if not each.closed for peer in each.all_peers()}
+
+    def on_edge_added(self, peer: Peer) -> None:
+        self.context.trace("edge added", peer=peer.id)
+
+    def on_edge_dropped(self, peer: Peer) -> None:
+        self.context.trace("edge dropped", peer=peer.id)
 
     def on_joined(self, peer: Peer) -> None:
         self.reductions.tell_excluded(peer.id)

@@ -4,29 +4,94 @@ from __future__ import annotations
 
 from decent.worker.continuous.shares import relative_weight
 from decent.worker.gossip.exchanges import EdgeGossip
+from decent.worker.gossip.outliers import StepScreen
 from decent.worker.gossip.rounding import EdgeEncoding
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.methods.base import WorkerParts
 from decent.worker.methods.whole import WholeModels
+from decent.worker.peers.download import send_parameters
+from decent.worker.peers.peer import Peer
+from decent.worker.wire import messages as m
 
 
 class GossipMethod(WholeModels):
     """Exchanges differences to a vector that the two ends of each edge share."""
 
     exchanges: EdgeGossip
+    _are_models_close = True
 
     def __init__(self, parts: WorkerParts) -> None:
-        gossip = EdgeGossip(parts.context, parts.mixer, parts.peers, self.weight, self._is_resting)
-        super().__init__(parts, gossip, EdgeEncoding(gossip=gossip))
+        self._screen = StepScreen(parts.context, parts.mixer.slots.array[0], parts.progress)
+        self._skipped_steps = 0
+        gossip = EdgeGossip(
+            parts.context,
+            parts.mixer,
+            parts.peers,
+            self._checked_weight,
+            self._is_resting,
+            self._screen.exchanging,
+        )
+        self._encoding = EdgeEncoding(gossip=gossip)
+        super().__init__(parts, gossip, self._encoding)
 
     def start(self) -> None:
         if not self.is_joining:
             self.exchanges.begin()
+            self._screen.begin()
 
     def on_restored(self) -> None:
         super().on_restored()
+        self._screen.begin()
         for peer in self.exchanges.edges:
             self.exchanges.repair(peer)
+
+    def edges(self) -> set[int]:
+        return {*self.exchanges.edges}
+
+    def on_edge_added(self, peer: Peer) -> None:
+        super().on_edge_added(peer)
+        self.exchanges.add_edge(peer)
+
+    def on_edge_dropped(self, peer: Peer) -> None:
+        super().on_edge_dropped(peer)
+        self.exchanges.drop_edge(peer.id)
+
+    def poll(self) -> None:
+        progress = self.parts.progress
+        if not progress.batch_share and progress.training.ahead != self._skipped_steps:
+            self._skipped_steps = progress.training.ahead  # in which no contact was due
+            self.exchanges.follow_neighbours()
+        super().poll()
+
+    @property
+    def is_left_out(self) -> bool:
+        return self._screen.is_left_out
+
+    def _show_model(self, request: m.Show) -> None:
+        if self._screen.is_outvoted:
+            return
+        if request.may_round and not self.context.local_peers.sees(request.src):
+            send_parameters(self.context, self.slots, request, self._encoding.for_newcomer)
+        else:
+            super()._show_model(request)
+
+    def receive(self, peer: Peer, packet: m.Packet) -> None:
+        message = packet.message
+        if not isinstance(message, m.Rounded):
+            super().receive(peer, packet)
+        elif self.download is not None and message.chunk < self.slots.chunks:
+            assert packet.payload is not None
+            span = self.slots.slice_of(message.chunk)
+            size = span.stop - span.start
+            values = self._encoding.decode(packet.payload, span, size, self.slots.array.dtype, 0)
+            if values is not None:
+                self.download.receive(message, values)
+
+    def _checked_weight(self) -> float:
+        """Return the weight of the present parameters, after a look at the latest steps."""
+        if self.context.limits.screens_gossip:
+            self._screen.check()
+        return self.weight()
 
     def _weight_factor(self) -> float:
         return relative_weight(self.parts.progress, self.context.limits.weighs_by_speed)
@@ -41,4 +106,6 @@ class GossipMethod(WholeModels):
 
     def prepare_merge(self, merge: TreeAllReduce) -> None:
         super().prepare_merge(merge)
-        merge.encoding = self.meetings.encoding
+        merge.encoding = self._encoding
+        if not self._checked_weight() and self._screen.is_outvoted:
+            merge.offered = 0.0

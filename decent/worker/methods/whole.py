@@ -28,6 +28,7 @@ class WholeModels(Method):
     """Averages with one neighbour or with all workers, whenever the schedule asks for it."""
 
     means: PeriodicAveraging
+    _are_models_close = False
 
     def __init__(
         self,
@@ -40,7 +41,7 @@ class WholeModels(Method):
         kind = PeriodicAveraging if context.limits.calls_to_means else UncalledMeans
         means = kind(
             context,
-            parts.topology,
+            parts.graph,
             parts.peers,
             slots.freeze,
             tree_neighbours=parts.peers.in_trees,
@@ -61,7 +62,11 @@ class WholeModels(Method):
     def begin_download(self) -> None:
         self.means.begin_download()
         self.download = ParameterDownload(
-            self.slots, self.context, self.parts.peers, self._on_downloaded
+            self.slots,
+            self.context,
+            self.parts.peers,
+            self._on_downloaded,
+            from_all=self._are_models_close and self.reductions.returned,
         )
 
     def _on_downloaded(self, vector: Array, steps: int) -> None:
@@ -116,10 +121,13 @@ class WholeModels(Method):
     def next_s(self) -> float:
         return min(super().next_s(), math.inf if self.download is None else self.download.next_s())
 
+    def _show_model(self, request: m.Show) -> None:
+        send_parameters(self.context, self.slots, request, self.means.values_for_joining_peer)
+
     def receive(self, peer: Peer, packet: m.Packet) -> None:
         message = packet.message
         if isinstance(message, m.Show) and self.download is None:
-            send_parameters(self.context, self.slots, message, self.means.values_for_joining_peer)
+            self._show_model(message)
         elif isinstance(message, m.Shown) and self.download is not None:
             assert packet.payload is not None
             self.download.receive(message, packet.payload)

@@ -81,7 +81,6 @@ class PartChooser:
         self._divisions = [Division(step, ())]
         self._version = 0  # of those
         self._author = NOBODY
-        self._fixed_among = 0
         self._planner = Planner()
         self._compared: tuple[int, dict[int, Offer]] = step, {}  # when the planner was last asked
         self._trial = range(0)  # the steps of the latest
@@ -95,17 +94,19 @@ class PartChooser:
         is_skipping = self.positions.step < self.skips_to and self._stage is not PartStage.ENDED
         return PartStage.CATCHING_UP if is_skipping else self._stage
 
-    def divide(self, grid: Grid, now_s: float, fixed_among: int = 0) -> None:
-        """Begin with equal parts. They stay if they are `fixed_among` so many workers."""
+    def divide(self, grid: Grid, now_s: float, among: int = 0) -> None:
+        """Begin with equal parts. Workers that hear no reports say `among` how many."""
         self._begin(PartStage.DIVIDING, grid, now_s)
-        self._fixed_among = fixed_among
         offers = {k: each.part.offer for k, each in self.positions.peers.items() if each.trains}
         offers[self._me] = self.offer
         self._coarsen_grid(offers)
-        sizes = {} if self._is_late or fixed_among else equal_sizes(self.grid, offers)
+        sizes = {} if self._is_late else equal_sizes(self.grid, offers)
+        if among:  # nobody would take the place of a spare, so each has a part
+            sizes = dict.fromkeys(range(among), self.grid.least)
+            sizes |= equal_sizes(self.grid, dict.fromkeys(sizes, Offer()))
         self._divisions = [_division(self._divisions[0].step, sizes)]
         self._version = 0
-        self._author = NOBODY if self._is_late else self._me
+        self._author = NOBODY if self._is_late or among else self._me
 
     def take_whole(self, now_s: float) -> None:
         """Take whole batches from now on, because steps cannot be divided."""
@@ -157,8 +158,6 @@ class PartChooser:
             return 0.0
         if self._stage in (PartStage.OBSERVING, PartStage.WHOLE):
             return 1.0
-        if self._fixed_among:
-            return 1 / self._fixed_among
         sizes = self.sizes_at(step)
         return sizes[self._me] / (sum(sizes) or 1) if self._me < len(sizes) else 0.0
 
@@ -170,13 +169,9 @@ class PartChooser:
             return WHOLE if share else NOTHING
         if not share:
             return grid.cut(0, 0, step)
-        if self._fixed_among:
-            size = share * grid.items
-            start = self._me * size
-        else:
-            sizes = self.sizes_at(step)
-            size = sizes[self._me]
-            start = sum(sizes[: self._me])
+        sizes = self.sizes_at(step)
+        size = sizes[self._me]
+        start = sum(sizes[: self._me]) % grid.items
         if step in self._trial:
             size = max(size, self.times.sizes[0])
             start = min(start, grid.items - size)
@@ -276,7 +271,7 @@ class PartChooser:
         has_part = share or self.share_at(max(positions.step, self._divisions[-1].step))
         if positions.lead - positions.step > (positions.far if has_part else positions.tolerance):
             self.skips_to = max(self.skips_to, positions.lead)
-        is_planner = self._me == min(offers) and not self._fixed_among
+        is_planner = self._me == min(offers)
         if self.stage is PartStage.DIVIDING and is_planner and not self._is_near_end:
             self._plan(offers)
 

@@ -11,6 +11,8 @@ from decent.worker.wire.messages import Part
 SLACK_S = 0.75
 SLACK_STEPS = 2
 """Workers are in step within this time, or so many steps."""
+PEER_S = 0.06
+"""In a large run, each worker adds so much to the age of reports (see `peers.members`)."""
 BEHIND_S = 5.0
 BEHIND_STEPS = 8
 """A worker is far behind if it lacks both this time and so many steps."""
@@ -62,9 +64,10 @@ class Positions:
         parts = [own, *(each.part for each in peers.values())]
         times_s = [expected_step_s(each) for each in parts if each.share]
         times_s = [max(each, 1e-4) for each in times_s if each] or [SLACK_S]
-        self.slack = math.ceil(SLACK_S / max(times_s))
+        slack_s = max(SLACK_S, PEER_S * len(peers))
+        self.slack = math.ceil(slack_s / max(times_s))
         self.tolerance = max(SLACK_STEPS, self.slack)
-        self.far = max(BEHIND_STEPS, BEHIND_S / min(times_s))
+        self.far = max(BEHIND_STEPS, max(BEHIND_S, 3 * slack_s) / min(times_s))
 
     @property
     def is_lagging(self) -> bool:

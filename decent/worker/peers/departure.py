@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 
 from decent.worker.context import Context
 from decent.worker.peers.events import EdgeExchanges
+from decent.worker.peers.peer import Peers
 
 RETRY_S = 0.2
 """the time between two attempts to start an exchange"""
@@ -29,6 +30,7 @@ class Departure:
 
     context: Context
     exchanges: EdgeExchanges
+    peers: Peers
     reached: list[int] = field(default_factory=list)
     """the neighbours with which the last exchange is complete"""
     _waiting: list[int] = field(default_factory=list)
@@ -47,7 +49,7 @@ class Departure:
         """
         self._received_by = received_by
         self.context.is_leaving = True
-        self._waiting = [*self.exchanges.peers]
+        self._waiting = [*self.peers.neighbours]
         self._end_s = self.context.now_s + within_s
         self._retry_s = self.context.now_s
 
@@ -75,8 +77,9 @@ class Departure:
         if self._completed is not None and self.context.stats.completed > self._completed:
             self.reached.append(self._waiting.pop(0))
         self._completed = None
-        peers = self.exchanges.peers
-        while self._waiting and peers[self._waiting[0]].state != "alive":
+        peers = self.peers
+        living = [each for each in peers.neighbours if peers[each].state == "alive"]
+        while self._waiting and self._waiting[0] not in living:
             self._waiting.pop(0)
         if self._waiting:
             self._completed = self.context.stats.completed

@@ -1,35 +1,37 @@
-"""How a worker without a checkpoint gets its parameters: it reads them from a neighbour."""
+"""How a worker without a checkpoint gets its parameters: it reads them from its peers."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
 
 import numpy as np
 
 from decent.errors import RuntimeFault
 from decent.worker.context import Context
-from decent.worker.flow import ChunkStream
-from decent.worker.peers.peer import Peer
+from decent.worker.flow import ChunkStream, SendWindow
+from decent.worker.peers.peer import Peers
 from decent.worker.slots import Array, Slots
 from decent.worker.wire import messages as m
 
-MUTE = 3
-"""times `retry_s` that a neighbour may send nothing before another one is asked"""
+LEAST_WINDOW = 6
+"""rounded chunks in flight, so that a download gets its share of a link that gossip fills"""
 
 
 def send_parameters(
     context: Context, slots: Slots, request: m.Show, copy: Callable[[int], Array]
 ) -> None:
-    """Send the requested chunk of the parameters. `copy` returns the values of a chunk."""
+    """Send the requested chunk of the parameters. `copy` returns its values, or their code."""
     if 0 <= request.chunk < slots.chunks:
         context.before_use(request.chunk, True)
         slots.drift(request.chunk, context.time)
+        payload = copy(request.chunk)
         context.send(
             request.src,
-            m.Shown,
-            copy(request.chunk),
+            m.Rounded if payload.dtype == np.uint8 else m.Shown,
+            payload,
             chunk=request.chunk,
             asked_s=request.asked_s,
             steps=context.clock.steps,
@@ -38,73 +40,87 @@ def send_parameters(
 
 @dataclass
 class ParameterDownload:
-    """Reads the parameters from the first of `peers` that has some.
+    """Reads the parameters from the first of `peers` that has some, or `from_all` at once.
 
-    That changes nothing at the peer. It goes chunk by chunk, and each chunk is as it is when it is
+    That changes nothing at a peer. It goes chunk by chunk, and each chunk is as it is when it is
     requested. Until `done` is called with (vector, steps), this worker exchanges nothing.
     """
 
     slots: Slots
     context: Context
-    peers: Mapping[int, Peer]
+    peers: Peers
     done: Callable[[Array, int], None]
-    _source: Peer | None = None
-    _stream: ChunkStream | None = None
-    _mute_s: float = math.inf  # when to try another source, if this one has sent nothing
-    _end_s: float = math.inf  # when to give up
+    from_all: bool = False
+    _sources: dict[int, ChunkStream] = field(default_factory=dict)
+    _dropped_s: dict[int, float] = field(default_factory=dict)  # when a source was given up
+    _end_s: float = math.inf  # when to give up, unless a chunk comes
+    _steps: int = 0
 
     def __post_init__(self) -> None:
         self._vector = np.empty_like(self.slots.array[0])
+        self._queue = deque(range(self.slots.chunks))  # those that no source was asked for
 
     def poll(self) -> None:
         """Request the next chunks of the model, and retry those that have timed out."""
+        now_s = self.context.now_s
         limits = self.context.limits
-        self._end_s = min(self._end_s, self.context.now_s + limits.start_s)
-        if self.context.now_s >= self._end_s:
+        self._end_s = min(self._end_s, now_s + limits.start_s)
+        if now_s >= self._end_s:
             message = (
                 f"worker {self.context.me} found no neighbour in {limits.start_s:g} s that sends "
                 "it a model to begin with. Check that others train, and start it again"
             )
             self.context.fail(RuntimeFault(message))
-        alive = self._source is not None and self._source.state == "alive"
-        if not alive or self.context.now_s >= self._mute_s:
-            self._choose_source()
-        if self._source is not None and self._stream is not None:
-            for chunk in self._stream.chunks_to_send():
-                self.context.send(self._source.id, m.Show, chunk=chunk, asked_s=self.context.now_s)
+        for worker in [each for each in self._sources if not self._can_send(each)]:
+            self._give_up(worker)
+        self._add_sources()
+        for worker, stream in list(self._sources.items()):
+            asked = {*stream.in_flight}
+            chunks = [*stream.chunks_to_send()]
+            # A peer without usable parameters answers probes, but no requests.
+            if asked.intersection(chunks) and (self.from_all or not stream.answered):
+                self._give_up(worker)
+                continue
+            for chunk in chunks:
+                self.context.send(
+                    worker, m.Show, chunk=chunk, asked_s=now_s, may_round=self.from_all
+                )
 
     def next_s(self) -> float:
-        """Return the time at which `poll` has to be called next."""
-        retry_s = math.inf if self._stream is None else self._stream.next_s()
-        return min(retry_s, self._mute_s, self._end_s)
+        """Return the time at which `poll` has to be called next, apart from heartbeats."""
+        return min([self._end_s, *(each.next_s() for each in self._sources.values())])
 
-    def _choose_source(self) -> None:
-        """Switch the download to the next live neighbour. One without parameters sends nothing."""
-        met = [
-            peer
-            for peer in self.peers.values()
-            if peer.is_handshake_complete and peer.state == "alive"
-        ]
-        self._mute_s = math.inf
-        if not met:
-            self._source = None
-            return
-        position = met.index(self._source) + 1 if self._source in met else 0
-        self._source = met[position % len(met)]
-        self._mute_s = self.context.now_s + MUTE * self.context.limits.retry_s
-        self._stream = self._source.stream(self.context, range(self.slots.chunks))
+    def _can_send(self, worker: int) -> bool:
+        members = self.peers.members
+        is_joining = members is not None and worker in members.joining
+        return worker in self.peers and self.peers[worker].is_connected and not is_joining
 
-    def receive(self, shown: m.Shown, payload: Array) -> None:
+    def _add_sources(self) -> None:
+        for worker in sorted(self.peers, key=lambda each: self._dropped_s.get(each, -math.inf)):
+            is_wanted = worker not in self._sources if self.from_all else not self._sources
+            if is_wanted and self._can_send(worker):
+                stream = self._sources[worker] = self.peers[worker].stream(self.context)
+                stream.queue = self._queue
+                if self.from_all:
+                    stream.window = SendWindow(LEAST_WINDOW, least=LEAST_WINDOW)
+
+    def _give_up(self, worker: int) -> None:
+        self._dropped_s[worker] = self.context.now_s
+        self._queue.extend(self._sources.pop(worker).in_flight)
+        if not self.from_all:  # the next peer's model may be far from this one's
+            self._queue = deque(range(self.slots.chunks))
+
+    def receive(self, shown: m.Shown | m.Rounded, payload: Array) -> None:
         """Store a chunk, and finish after the last one."""
-        source = self._source
-        stream = self._stream
-        if source is None or stream is None or shown.src != source.id:
+        chunk = shown.chunk
+        stream = self._sources.get(shown.src)
+        if stream is None or chunk not in stream.in_flight:
             return
-        span = self.slots.slice_of(shown.chunk)
-        if payload.size != span.stop - span.start or not np.isfinite(payload).all():
+        if payload.size != self.slots.size(chunk) or not np.isfinite(payload).all():
             return
-        if stream.on_reply(shown.chunk, shown.asked_s) is not None:
-            self._vector[span] = payload
-            self._mute_s = math.inf
-        if not stream.queue and not stream.in_flight:
-            self.done(self._vector, shown.steps)
+        stream.on_reply(chunk, shown.asked_s)
+        self._vector[self.slots.slice_of(chunk)] = payload
+        self._steps = max(self._steps, shown.steps)
+        self._end_s = self.context.now_s + self.context.limits.start_s
+        if not (self._queue or any(each.in_flight for each in self._sources.values())):
+            self.done(self._vector, self._steps)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from typing import Protocol
 
 from decent.worker.checkpoint import CheckpointedComponent
@@ -12,7 +12,26 @@ from decent.worker.wire import messages as m
 
 
 class PeerEvents(Protocol):
-    """What a method is told about other workers."""
+    """What a method is told about other workers, and what it says of its own needs."""
+
+    @property
+    def is_joining(self) -> bool:
+        """True while this worker has no parameters."""
+
+    def edges(self) -> set[int]:
+        """Return the peers with which this worker can exchange."""
+
+    def peers_in_exchanges(self) -> Collection[int]:
+        """Return the peers with which this worker has opened an exchange."""
+
+    def peers_in_means(self) -> set[int]:
+        """Return the workers next to this one in the trees of open means."""
+
+    def on_edge_added(self, peer: Peer) -> None:
+        """Prepare for exchanges with `peer`."""
+
+    def on_edge_dropped(self, peer: Peer) -> None:
+        """Free what exchanges with `peer` need. None is open, unless the peer is dead."""
 
     def on_joined(self, peer: Peer) -> None:
         """Note that `peer` has greeted this worker, perhaps not for the first time."""
@@ -31,7 +50,6 @@ class EdgeExchanges(CheckpointedComponent, Protocol):
     """One worker's exchanges with its neighbours: of whole models, or in one bit."""
 
     mixing: ChunkMixer
-    peers: Mapping[int, Peer]
 
     @property
     def open(self) -> Collection[int]:

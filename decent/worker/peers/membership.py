@@ -25,9 +25,14 @@ from decent.errors import NoOtherWorker, PeerRefused
 from decent.worker.context import Context
 from decent.worker.means.merges import FinalAllReduces
 from decent.worker.peers.events import PeerEvents
+from decent.worker.peers.members import size_of
+from decent.worker.peers.overlay import NEWS_BYTES, Overlay
 from decent.worker.peers.peer import Peer, Peers, ReplyCache
 from decent.worker.progress import ProgressTracker
 from decent.worker.wire import messages as m
+
+MOST_COUNTS = 200
+"""changes of the number of members that are kept for the report"""
 
 
 @dataclass
@@ -43,8 +48,26 @@ class Membership:
     events: PeerEvents
     reductions: FinalAllReduces
     progress: ProgressTracker
+    overlay: Overlay | None = None
+    """None if the peers never change"""
     beat_at_s: float = -math.inf
     _beats: int = 0  # how many were sent to each peer
+    _has_met: bool = False  # any other worker
+    _counted_steps: int | None = None  # when the members were last counted
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether every worker that is needed at the start has answered, or is given up."""
+        peers = self.peers.values()
+        overlay = self.overlay
+        if self.reductions.returned:
+            if overlay is not None:
+                return overlay.has_list
+            if any(peer.is_handshake_complete for peer in peers):
+                return True
+        if overlay is not None and overlay.members.awaited:
+            return False
+        return all(peer.is_handshake_complete or peer.state == "dead" for peer in peers)
 
     # greetings
 
@@ -64,7 +87,7 @@ class Membership:
         """Accept the peer that sent `hello`, or refuse it."""
         me = self.context.me
         peer = self.peers.get(hello.src)
-        if peer is None:
+        if peer is None and not self._may_become_peer(hello.src):
             reason = f"worker {hello.src} is not a neighbour of worker {me} in this topology"
             self.refuse(hello, reason)
             return
@@ -76,11 +99,19 @@ class Membership:
                     sides.reverse()
                 problem = f"{name}: {', '.join(sides)}"
                 self.refuse(hello, problem)
-                if (
-                    not peer.has_sent_hello and peer.state != "dead"
-                ):  # else it is late, and not needed
+                if self._depends_on(peer):
                     self.context.fail(PeerRefused(problem))
                 return
+        if self.overlay is not None:
+            if peer is None and not hello.answer:
+                return  # this worker has greeted it, but does not need it any more
+            if peer is None:
+                peer = self.peers.add(hello.src, self.context.now_s)
+                self.overlay.on_call(peer.id)
+                self.greet(peer)
+            self.overlay.on_greeting(peer.id, is_new=hello.epoch > peer.epoch)
+        assert peer is not None
+        self._has_met = True
         if hello.epoch < peer.epoch:
             return  # sent before the peer restarted
         if hello.epoch > peer.epoch:
@@ -93,6 +124,22 @@ class Membership:
         elif hello.to_epoch == self.context.epoch and not peer.is_handshake_complete:
             peer.round_trip.measure(self.context.now_s - hello.asked_s)
             self.context.greetings += 1
+
+    def _may_become_peer(self, worker: int) -> bool:
+        return self.overlay is not None and worker < self.overlay.members.places
+
+    def _depends_on(self, peer: Peer | None) -> bool:
+        """Return whether this worker has to end if it does not fit `peer`. Else the peer has to."""
+        if self.overlay is not None and self.reductions.returned:
+            return not self._has_met
+        return peer is not None and peer.state == "expected" and not peer.has_sent_hello
+
+    def on_other_worker(self, message: m.Message) -> None:
+        """Handle a message of a worker that is neither a peer nor a stranger."""
+        if self.overlay is None:
+            self.peers.in_trees[message.src].mark_alive(self.context.now_s)
+        elif isinstance(message, m.Beat) and message.news is not None:
+            self.overlay.on_call(message.src, message.news.need)
 
     def _begin_epoch(self, peer: Peer, epoch: int) -> None:
         """Prepare for a peer that has just started, or has restarted and remembers nothing."""
@@ -110,9 +157,9 @@ class Membership:
         ignored, so that its sender learns why it is refused."""
         if message.src == self.context.me:
             return True
-        if isinstance(message, m.Hello):
+        if isinstance(message, m.Hello) or self._may_become_peer(message.src):
             return False
-        if isinstance(message, m.ReduceMessage):
+        if isinstance(message, m.ReduceMessage | m.Probe):
             return message.src not in range(self.reductions.topology.n)
         return message.src not in self.peers.in_trees
 
@@ -156,6 +203,10 @@ class Membership:
         if self.context.limits.stall_s < late_s < math.inf:
             for peer in self._watched_peers():
                 peer.extend_timeouts(late_s, now_s)
+            if self.overlay is not None:
+                self.overlay.extend_timeouts(late_s)
+        if self.overlay is not None:
+            self.overlay.publish()
         self.beat_at_s = now_s + self.context.limits.beat_s
         measured = self.context.stats.round_trips_s
         asks = self._beats % self.context.limits.beats_per_answer == 0
@@ -164,10 +215,21 @@ class Membership:
             if peer.is_handshake_complete:
                 answer = asks or str(peer.id) not in measured
                 asked_s = now_s if answer else None
-                self.context.send(peer.id, m.Beat, asked_s=asked_s, answer=answer, progress=report)
+                self._send_beat(peer, report, asked_s)
         self._beats += 1
         self.reductions.send_heartbeats()
         return True
+
+    def _send_beat(
+        self, peer: Peer, report: m.Progress | None, asked_s: float | None = None
+    ) -> None:
+        news = None if self.overlay is None else self.overlay.news_for(peer.id)
+        if news and len(news.records) == 1 and size_of(news.records[0]) > NEWS_BYTES:
+            report = None  # both might not fit into a header
+        answer = asked_s is not None
+        self.context.send(
+            peer.id, m.Beat, asked_s=asked_s, answer=answer, progress=report, news=news
+        )
 
     def _watched_peers(self) -> list[Peer]:
         """Return the peers from which this worker expects heartbeats."""
@@ -181,10 +243,12 @@ class Membership:
 
     def send_progress(self) -> None:
         """Tell the peers this worker's progress before the next heartbeat is due."""
+        if self.overlay is not None:
+            self.overlay.publish()
         report = self.progress.report()
         for peer in self.peers.values():
             if peer.is_handshake_complete:
-                self.context.send(peer.id, m.Beat, progress=report)
+                self._send_beat(peer, report)
 
     def _note_progress(self, message: m.Hello | m.Beat) -> None:
         if message.progress is not None:
@@ -193,6 +257,8 @@ class Membership:
     def on_heartbeat(self, peer: Peer, beat: m.Beat) -> None:
         """Reply if the peer asks for it, or measure the round trip if this is a reply to ours."""
         self._note_progress(beat)
+        if self.overlay is not None and beat.news is not None:
+            self.overlay.hear(peer.id, beat.news)
         if beat.asked_s is None:
             return
         took_s = self.context.now_s - beat.asked_s
@@ -219,10 +285,60 @@ class Membership:
 
     def poll(self) -> None:
         """If heartbeats are due, send them, greet peers that are missing, and look for silence."""
-        if not self.send_heartbeats():
+        has_sent = self.send_heartbeats()
+        if has_sent:
+            self._check_peers()
+        if self.overlay is not None and (has_sent or self.overlay.next_s() <= self.context.now_s):
+            self._follow_members(self.overlay)
+        if has_sent and not self.progress.ended:
+            self._count_members()
+
+    def next_s(self) -> float:
+        """Return the time at which `poll` has to be called next."""
+        return min(self.beat_at_s, math.inf if self.overlay is None else self.overlay.next_s())
+
+    def _follow_members(self, overlay: Overlay) -> None:
+        added, dropped = overlay.update()
+        for peer in added:
+            self.greet(peer)
+        for peer in [*self.peers.values(), *dropped]:
+            if peer.is_handshake_complete and (
+                overlay.has_news_for(peer.id) or peer.id not in self.peers
+            ):
+                self._send_beat(peer, None)
+        if overlay.is_alone and not self._has_met:
+            self._fail_without_peers()
+
+    def _count_members(self) -> None:
+        """Note for the summary how many workers live, and whether this one is cut off from them."""
+        stats = self.context.stats
+        steps = self.context.clock.steps
+        peers = self.peers
+        before = self._counted_steps
+        self._counted_steps = None if self.events.is_joining else steps
+        if before is None or steps == before:
             return
+        living = sum(peers[each].state != "dead" for each in peers.neighbours)
+        if self.overlay is not None:
+            count = self.overlay.members.count
+            stats.groups = max(stats.groups, self.overlay.groups)
+            if not living and count > 1:
+                stats.cut_off_steps += steps - before
+        elif len(peers) == self.reductions.topology.n - 1:
+            count = 1 + living
+        else:
+            return
+        if not stats.members or stats.members[-1][2] != count:
+            if len(stats.members) >= MOST_COUNTS:
+                del stats.members[1::2]
+            stats.members.append((round(self.context.now_s, 1), self.progress.step, count))
+
+    def _check_peers(self) -> None:
+        tries_dead = (
+            self.overlay is not None and self._beats % self.context.limits.beats_per_answer == 0
+        )
         for peer in self.peers.values():
-            if not peer.is_handshake_complete and peer.state != "dead":
+            if not peer.is_handshake_complete and (peer.state != "dead" or tries_dead):
                 self.greet(peer)
         may_have_ended = self.reductions.complete  # then silence is no fault
         for peer in self._watched_peers():
@@ -236,14 +352,20 @@ class Membership:
             elif change:
                 self.events.on_silent(peer.id)
         if not may_have_ended:
-            states = [peer.state for peer in self.peers.values()]
+            if self.overlay is not None:
+                self.overlay.check_silence()
+            states = [self.peers[each].state for each in self.peers.neighbours]
             self.context.stats.silent = states.count("silent") + states.count("dead")
 
     # the end of a peer
 
     def on_end(self, by: int, why: str) -> None:
-        """Note that neighbour `by` has stopped for good, as it or its launcher has said."""
-        peer = self.peers[by]
+        """Note that worker `by` has stopped for good, as it or its launcher has said."""
+        if self.overlay is not None:
+            self.overlay.members.accuse(by, m.Health.GONE)
+        peer = self.peers.get(by)
+        if peer is None:
+            return
         peer.state = "dead"
         peer.gone = True
         self.context.trace("fault", what="peer dead", peer=peer.id, why=why)
@@ -255,8 +377,11 @@ class Membership:
         Failing keeps an isolated worker from producing a second result.
         """
         self.events.on_lost(peer.id)
-        if any(each.state != "dead" or each.has_sent_hello for each in self.peers.values()):
-            return
+        may_meet = any(each.state != "dead" or each.has_sent_hello for each in self.peers.values())
+        if not may_meet and self.overlay is None:
+            self._fail_without_peers()
+
+    def _fail_without_peers(self) -> None:
         me = self.context.me
         if self.reductions.returned:
             problem = "has met no neighbour, and needs the model of one to begin with"

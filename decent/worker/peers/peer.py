@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 from decent.worker.context import Context, Limits
 from decent.worker.flow import ChunkStream, RoundTrip, SendWindow
+from decent.worker.peers.members import Members
 from decent.worker.slots import Array
 
 State = Literal["expected", "alive", "silent", "dead"]
@@ -82,9 +83,19 @@ class Peer:
         """Whether the peer has sent a hello, and has answered ours."""
         return self.has_sent_hello and self.round_trip.mean_s is not None
 
+    @property
+    def is_connected(self) -> bool:
+        return self.state == "alive" and self.is_handshake_complete
+
+    def expect_answer(self, now_s: float) -> None:
+        """Greet this peer again, and take it for alive unless it stays silent."""
+        self.begin(now_s)
+        self.state = "alive"
+        self.round_trip.mean_s = None
+
     def stream(self, context: Context, chunks: Iterable[int] = ()) -> ChunkStream:
         """Return a stream of chunks to or from this peer."""
-        return ChunkStream(context, self.round_trip, self.window, deque(chunks))
+        return ChunkStream(context, self.round_trip, self.window, deque(chunks), to=self.id)
 
     def begin(self, now_s: float) -> None:
         """Start the peer's connection and heartbeat timeouts at `now_s`."""
@@ -125,12 +136,45 @@ class Peer:
 
 
 class Peers(dict[int, Peer]):
-    """The neighbours of a worker, by number."""
+    """The workers that one is connected to, by number. Without `members`, they never change."""
 
-    def __init__(self, peers: Mapping[int, Peer]) -> None:
+    def __init__(self, peers: Mapping[int, Peer], members: Members | None = None) -> None:
         super().__init__(peers)
+        self.members = members
+        self.neighbours = [*peers]
+        """those with which this worker opens exchanges"""
         self.in_trees: dict[int, Peer] = {}
-        """other workers that are next to this one in the tree of a mean"""
+        """without `members`: other workers that are next to this one in the tree of a mean"""
+        self._former: dict[int, Peer] = {}  # whose exchanges go on with the next number
+
+    def add(self, worker: int, now_s: float) -> Peer:
+        """Return the peer with this number, which becomes one now if it is none."""
+        if worker not in self:
+            self[worker] = self._former.pop(worker, Peer(worker, now_s))
+            self[worker].expect_answer(now_s)
+        return self[worker]
+
+    def remove(self, worker: int) -> Peer:
+        self._former[worker] = self.pop(worker)
+        return self._former[worker]
+
+    def is_dead(self, worker: int) -> bool:
+        """Return whether another worker counts as dead. With `members`, it need not be a peer."""
+        return (
+            self[worker].state == "dead" if self.members is None else worker in self.members.absent
+        )
+
+    def epochs(self) -> dict[int, int]:
+        """Return all other workers that this one knows of, each with its latest epoch."""
+        if self.members is None:
+            return {worker: peer.epoch for worker, peer in self.items()}
+        return {worker: self.members.record_of(worker).epoch for worker in self.members.others}
+
+    def towards(self, worker: int) -> int | None:
+        """Return `worker` if it is a living peer, or else the one that has brought its record."""
+        entry = self.members and self.members.entries.get(worker)
+        ways = [worker, entry.source] if entry else [worker]
+        return next((each for each in ways if each in self and self[each].state == "alive"), None)
 
     @property
     def suspended(self) -> set[int]:
@@ -139,7 +183,7 @@ class Peers(dict[int, Peer]):
 
     def state(self) -> dict[int, Any]:
         """Return what a checkpoint stores."""
-        return dict(self)
+        return self._former | self
 
     def restore(self, state: Mapping[int, Any]) -> None:
         """Restore epochs and exchanges. Connections have to be made again."""
@@ -147,7 +191,7 @@ class Peers(dict[int, Peer]):
             answers = dict(stored["answers"])
             answers["answered"] = set(answers["answered"])
             answers["last_s"] = -math.inf
-            peer = self[key]
+            peer = self.setdefault(key, Peer(key, 0.0))
             peer.epoch = stored["epoch"]
             peer.seq = stored["seq"]
             peer.answers = ReplyCache(**answers)

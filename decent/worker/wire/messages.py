@@ -44,6 +44,7 @@ OwnWeight = Annotated[float, msgspec.Meta(ge=0, le=1e200)]  # so that the sum of
 Seconds = Annotated[float, msgspec.Meta(ge=-1e12, le=1e12)]
 Duration = Annotated[float, msgspec.Meta(ge=0, le=LONGEST_S)]
 Counts = Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_REPORTS)]
+Hops = Annotated[int, msgspec.Meta(ge=0, le=MAX_REPORTS)]
 Pair = tuple[Count, Count]
 Pairs = Annotated[tuple[Pair, ...], msgspec.Meta(max_length=MAX_REPORTS)]
 
@@ -170,6 +171,18 @@ class Restore(NamedTuple):
         return self.number % 2 == 1
 
 
+class Slices(NamedTuple):
+    """A worker has trained on the items `low` to `high` of the steps `start` to `stop`.
+
+    The upper ends do not belong to it.
+    """
+
+    start: Count
+    stop: Count
+    low: Count
+    high: Count
+
+
 class PartStage(IntEnum):
     """The states of a worker that runs an unmodified script."""
 
@@ -206,6 +219,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     facts: StepFacts | None = None
     shared: Annotated[tuple[SharedValue, ...], msgspec.Meta(max_length=MAX_CLAIMS)] = ()
     restore: Restore = Restore()
+    trained: Annotated[tuple[Slices, ...], msgspec.Meta(max_length=MAX_CLAIMS)] = ()
 
     def is_due_before(self, step: int) -> bool:
         """Return whether the worker is still catching up, but is due to train before `step`."""
@@ -242,11 +256,64 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
     since: Count = 0
     ended: bool = False
     finish: bool = False
+    change: Weight = 0.0
 
     @property
     def step(self) -> int:
         """The global step at this worker: its own steps, adjusted for skipped or extra work."""
         return max(0, self.steps + self.training.ahead)
+
+
+class Health(IntEnum):
+    """What is known of a member. It is `GONE` if it, or its launcher, has said so."""
+
+    ALIVE = 0
+    SUSPECT = 1
+    DEAD = 2
+    GONE = 3
+
+
+class Role(IntEnum):
+    """What a member does. A `SPARE` has no part of the batch, and a `JOINING` one no model yet."""
+
+    TRAINING = 0
+    SPARE = 1
+    JOINING = 2
+
+
+class Member(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The record of a worker in the list of members, made after its checkpoint number `cut`."""
+
+    worker: Count
+    epoch: Known
+    version: Count = 0
+    health: Health = Health.ALIVE
+    role: Role = Role.TRAINING
+    cut: Count = 0
+    progress: Progress | None = None
+
+
+class Need(IntEnum):
+    """What a worker needs of a peer: a `CONTACT` for small messages, or an `EDGE` for exchanges."""
+
+    NOTHING = 0
+    CONTACT = 1
+    EDGE = 2
+
+
+class News(msgspec.Struct, frozen=True, array_like=True):
+    """The `records` that the changes `after` + 1 … `through` have brought to the sender's list.
+
+    If that `is_all`, the addressee has the whole list. A sender that has missed news of the
+    addressee asks it to `repeat_after` that change.
+    """
+
+    need: Need
+    after: Count
+    through: Count
+    is_all: bool
+    repeat_after: Count | None
+    records: tuple[Member, ...]
 
 
 class Counted(msgspec.Struct, frozen=True, kw_only=True):
@@ -298,6 +365,14 @@ class Beat(Message, frozen=True):
     asked_s: Real | None = None
     answer: bool = False
     progress: Progress | None = None
+    news: News | None = None
+
+
+class Probe(Message, frozen=True):
+    """Queues behind the payloads, and so does its `answer`. What is still missing then was lost."""
+
+    asked_s: Real
+    answer: bool
 
 
 class Gone(Message, frozen=True):
@@ -358,10 +433,19 @@ class Show(Message, frozen=True):
 
     chunk: Count
     asked_s: Real
+    may_round: bool = False
 
 
 class Shown(Message, frozen=True):
     """A chunk of the sender's current parameters, after `steps` local steps."""
+
+    chunk: Count
+    asked_s: Real
+    steps: Count
+
+
+class Rounded(Message, frozen=True):
+    """Like `Shown`, but rounded and compressed (see `gossip.rounding`)."""
 
     chunk: Count
     asked_s: Real
@@ -714,13 +798,18 @@ class Delivered(ParcelMessage, frozen=True):
 
 
 class Memo(Message, frozen=True):
-    """A result that the addressee may otherwise have to compute (see `worker.memos`)."""
+    """A result that the addressee may otherwise have to compute (see `worker.memos`).
+
+    `ends` are its author and its reader. Between them, it is passed on at most `hops` more times.
+    """
 
     name: Check
+    ends: Pair | None = None
+    hops: Hops = 0
 
 
-WithPayload = (Request, Reply, Shown, Partial, Result, Update, Proposal, Values, Mix, Parcel, Memo)
-Coded = (Request, Reply, Partial, Result, Update, Proposal, Values, Mix, Parcel, Memo)
+Coded = (Request, Reply, Rounded, Partial, Result, Update, Proposal, Values, Mix, Parcel, Memo)
+WithPayload = (*Coded, Shown)
 SideChannel = (Beat, Taken, Status, Delivered)
 """small messages that measure the round trip. They have their own connection, so that they do not
 wait behind payloads"""
@@ -734,6 +823,21 @@ def message_classes(base: type[Message] = Message) -> list[type[Message]]:
 
 MEASUREMENTS = range(1 << 37, 1 << 38)
 """the rounds of means after the merge that only measure the run"""
+
+
+KEY_FIELDS = (
+    "src",
+    "dst",
+    "to_epoch",
+    "round",
+    "dead",
+    "of",
+    "seq",
+    "chunk",
+    "content",
+    "name",
+    "ends",
+)
 
 
 class Packet(NamedTuple):
@@ -751,8 +855,7 @@ class Packet(NamedTuple):
     @property
     def key(self) -> tuple[Any, ...]:
         """A key for deduplication, equal for a packet and its retransmissions."""
-        names = "src", "dst", "to_epoch", "round", "dead", "of", "seq", "chunk", "content", "name"
-        return type(self.message), *(getattr(self.message, name, None) for name in names)
+        return type(self.message), *(getattr(self.message, name, None) for name in KEY_FIELDS)
 
     @property
     def nbytes(self) -> int:

@@ -45,8 +45,7 @@ def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[
         state.result.add_fields(notices=session.warnings)
     reporter.send_status(state="starting", communicator=session.pid)
     is_shared = world.config.shares_progress_with(method.names["averaging"])
-    knows_all = len(topology.neighbours(world.me)) == topology.n - 1
-    state.progress.connect(session, is_shared, knows_all)
+    state.progress.connect(session, is_shared)
     steps = session.start()
     if state.checkpointer.found is None:
         has_joined = is_shared and world.rejoins

@@ -103,7 +103,7 @@ class WorkerState:
         self.metrics = MetricsLog(self.checkpointer.journal, planned, tracker.open_tracker(world))
         uses_process_group = not settings.apart and settings.workers == 1 and world.ranks == 1
         self.session = Session(world, inventory.model, uses_process_group)
-        self.progress.connect(self.session, is_shared=False, knows_all=False)
+        self.progress.connect(self.session, is_shared=False)
         if world.is_attached:
             self.rates = scaled_rates.ScaledRates(optimizers, keeps_decay=True)
         else:

@@ -1,0 +1,82 @@
+"""Account for a run whose workers are slow, come and go: what was lost, and through whom."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from rich.filesize import decimal
+
+from decent.files.records import Account, Summary, WorkerResult
+from decent.observe.formatting import format_count
+
+MUCH_LEFT_OUT = 0.03
+"""A larger share of the samples is worth a warning."""
+NOTABLE = 0.05
+"""the share of the time, or of the steps, from which waiting or being cut off is named"""
+
+
+def account_for(results: Sequence[WorkerResult]) -> Account:
+    """Combine what the workers have seen. The one that has stayed longest knows most."""
+    stats = {each["id"]: each["stats"] for each in results if each.get("stats")}
+    waited = defaultdict[str, float](float)
+    for each in results:
+        for worker, share in each.get("waited_for", {}).items():
+            waited[worker] += share / max(1, len(stats) - 1)
+    counted = [each["samples_left_out"] for each in results if "samples_left_out" in each]
+    histories = [each["members"] for each in stats.values() if each.get("members")]
+    cut_off = {str(me): each.get("cut_off_steps", 0) for me, each in stats.items()}
+    return {
+        "samples_left_out": min(counted, key=lambda each: each["first_step"], default=None),
+        "slowed_by": {k: round(share, 3) for k, share in waited.items() if share >= NOTABLE},
+        "cut_off_steps": {worker: steps for worker, steps in cut_off.items() if steps},
+        "groups": max((each.get("groups", 1) for each in stats.values()), default=1),
+        "members": min(histories, key=lambda each: each[0][1], default=[]),
+    }
+
+
+def warn_of_losses(account: Account, steps: int) -> Iterator[str]:
+    """Yield warnings about a run of so many `steps` that has lost samples or edges."""
+    counted = account["samples_left_out"]
+    if counted and counted["share"] > MUCH_LEFT_OUT:
+        yield (
+            f"{100 * counted['share']:.0f} % of the samples were left out, because the workers "
+            "that had them were lost, fell behind or lacked memory. Train that much longer"
+        )
+    if account["groups"] > 1:
+        yield (
+            f"without its absent workers, the graph fell apart into {account['groups']} groups, "
+            "which did not gossip with each other. If you name no graph, it closes its gaps"
+        )
+    for worker, alone in account["cut_off_steps"].items():
+        if alone > NOTABLE * steps:
+            yield f"worker {worker} was cut off from all others for {format_count(alone, 'step')}"
+
+
+def describe_account(summary: Summary) -> str:
+    """Return a few lines on members, samples, waiting and traffic; none for an uneventful run."""
+    account = summary.get("account")
+    if account is None:
+        return ""
+    lines = []
+    counts = [count for _, _, count in account["members"]]
+    if len(counts) > 1:
+        lines.append(
+            f"workers: {counts[0]} at first, between {min(counts)} and {max(counts)} meanwhile, "
+            f"{counts[-1]} at the end"
+        )
+    counted = account["samples_left_out"]
+    is_gossip = summary["averaging"] == "gossip"
+    if counted and (lines or is_gossip):
+        since = f" from step {counted['first_step']} on" if counted["first_step"] > 1 else ""
+        lines.append(f"samples left out{since}: {100 * counted['share']:.1f} %")
+    for worker, share in account["slowed_by"].items() if lines else ():
+        lines.append(f"the others waited {100 * share:.0f} % of their time for worker {worker}")
+    ends = [each["exchanges"]["completed"] or 0 for each in summary["workers"] if each["exchanges"]]
+    if is_gossip and len(ends) > 1:
+        sent = sum(each["bytes"]["sent"] or 0 for each in summary["workers"])
+        lines.append(
+            f"on average, a worker made {format_count(round(sum(ends) / len(ends)), 'exchange')} "
+            f"and sent {decimal(round(sent / len(ends)))}"
+        )
+    return "\n".join(lines)

@@ -1,0 +1,106 @@
+"""Finds out whether a gossiping worker's own steps are far larger than those of the others.
+
+A worker follows a sample of its parameters, and takes out what exchanges do to them. The rest comes
+from its steps. It tells the members that size, and compares it with their median before it sends
+anything. While its steps are too large it has the weight 0: it follows its neighbours, and changes
+none of them. Like `means.screening`, this helps against mistakes, and not against a liar.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from statistics import median_high
+
+import numpy as np
+
+from decent.worker.context import Context
+from decent.worker.means.changes import LARGEST, SLIGHT
+from decent.worker.means.screening import FAR, FAR_AGAIN
+from decent.worker.progress import ProgressTracker
+from decent.worker.slots import Array
+
+SAMPLE = 2048
+"""about so many parameters are followed"""
+ABRUPT = 0.25
+"""Without a majority to compare with, a step is too large from this share of the parameters."""
+CALM = 10
+"""usual changes in a row after which a worker counts again"""
+NAMED_AFTER = 3
+"""outliers in a row from which they are reported. The others may yet make the same change"""
+
+
+class StepScreen:
+    """Measures the steps that training makes on `parameters`. Use it inside the state's lock."""
+
+    def __init__(self, context: Context, parameters: Array, progress: ProgressTracker) -> None:
+        self._context = context
+        self._progress = progress
+        self._sample = parameters[:: parameters.size // SAMPLE | 1]
+        self._usual = 0.0  # the largest size that was accepted
+        self._outliers = 0  # since this worker has last counted
+        self._calm = 0
+        self.begin()
+
+    def begin(self) -> None:
+        """Measure from the present parameters on."""
+        self._before = self._sample.astype(np.float64)
+        self._steps = self._context.clock.steps
+        self._norm = float(np.linalg.norm(self._before))  # when it last counted
+        self._refused = 0.0  # the largest size since then
+
+    @property
+    def is_left_out(self) -> bool:
+        return self._refused > 0
+
+    @property
+    def is_outvoted(self) -> bool:
+        """Whether it is left out next to workers that count, so that a merge can do without it."""
+        return self._refused > self._limit() and self._has_witnesses
+
+    @contextmanager
+    def exchanging(self) -> Iterator[None]:
+        """Do not count what the block does to the parameters."""
+        before = self._sample.astype(np.float64)
+        yield
+        self._before += self._sample - before
+
+    def check(self) -> None:
+        """Judge the steps since the last call."""
+        now = self._sample.astype(np.float64)
+        distance = float(np.linalg.norm(now - self._before))
+        if not 1e-9 * self._norm < distance < LARGEST:
+            return
+        size = distance / math.sqrt(max(1, self._context.clock.steps - self._steps))
+        self._before = now
+        self._steps = self._context.clock.steps
+        largest = max(size, self._refused)
+        self._progress.change = max(self._usual, largest)
+        limit = self._limit() if largest > SLIGHT * self._norm else math.inf
+        self._calm = self._calm + 1 if size <= limit * FAR_AGAIN / FAR else 0
+        if largest <= limit or self._calm >= CALM:
+            self._usual = max(self._usual, size)
+            self._outliers = 0
+            self.begin()
+            return
+        self._refused = largest
+        self._outliers += self._has_witnesses
+        if self._outliers >= NAMED_AFTER:
+            self._context.count_outlier_update(self._context.me, left_out=True)
+
+    @property
+    def _has_witnesses(self) -> bool:
+        return any(each.change for _, each in self._progress.live_peer_reports())
+
+    def _limit(self) -> float:
+        """Return the largest size that counts."""
+        step = self._progress.step
+        reports = [each for _, each in self._progress.live_peer_reports()]
+        # A worker that is further may have a higher learning rate, as in a warm-up.
+        sizes = [each.change * max(1, step / max(1, each.step)) for each in reports if each.change]
+        if len(sizes) > 1:
+            return FAR * median_high(sizes)
+        if not (reports and self._norm):
+            return math.inf
+        return max([ABRUPT * self._norm, *(FAR * size for size in sizes)])

@@ -1,0 +1,97 @@
+"""Gossiping workers in virtual time that divide each batch, as those of an unchanged script do."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+import networkx as nx
+import numpy as np
+from msgspec.structs import replace
+
+from decent.testing import Cluster
+from decent.worker import Worker
+from decent.worker.parts.chooser import PartChooser, TimedStep
+from decent.worker.parts.positions import PeerProgress
+from decent.worker.parts.slices import Grid
+from decent.worker.wire.messages import Offer
+
+POLL_S = 0.2
+
+
+def graph_of(c: Cluster) -> nx.Graph:
+    """Return the edges of gossip that both of their living ends have."""
+    graph = nx.empty_graph(c.alive)
+    edges = {me: c.workers[me].method.edges() for me in c.alive}
+    graph.add_edges_from((i, j) for i in edges for j in edges[i] if i in edges.get(j, ()))
+    return graph
+
+
+class Scripts:
+    """Makes the steps of a cluster without a learner. A whole `batch` takes a worker `wholes_s`."""
+
+    def __init__(self, c: Cluster, batch: int, steps: int, wholes_s: Sequence[float]) -> None:
+        self.taken = np.zeros((steps, batch), int)
+        """how often each sample was trained on"""
+        self.times_s = defaultdict[int, list[float]](list)
+        """when the workers began each step"""
+        self._c = c
+        self._wholes_s = wholes_s
+        for me in c.workers:
+            self.start(me)
+
+    def start(self, me: int) -> None:
+        c = self._c
+        worker = c.workers[me]
+        script = self._run(worker)
+
+        def go_on(_: Worker) -> None:
+            if (took_s := next(script, None)) is not None:
+                c.at(c.now_s + took_s, lambda: c._act_if_alive(worker, go_on))
+
+        go_on(worker)
+
+    def _run(self, worker: Worker) -> Iterator[float]:
+        c = self._c
+        me = worker.me
+        steps, batch = self.taken.shape
+        whole_s = self._wholes_s[me % len(self._wholes_s)]
+        chooser = PartChooser(me, me, 0, whole_s, Offer(), is_late=worker.reductions.returned)
+        chooser.planned = steps
+        self._exchange(worker, chooser)
+        while not worker.ready or not all(
+            each.training.part for _, each in worker.run_progress.live_peer_reports()
+        ):
+            yield POLL_S
+        self._exchange(worker, chooser)
+        chooser.divide(Grid.of_samples(batch, 1, worker.topology.n), c.now_s)
+        for step in range(steps):
+            self._exchange(worker, chooser)
+            while chooser.must_wait(c.now_s):
+                yield POLL_S
+                self._exchange(worker, chooser)
+            chooser._trial = range(0)  # a whole batch that is only timed would overlap all parts
+            own = chooser.slice_at(step)
+            if own.share:
+                self.times_s[step].append(c.now_s)
+                yield whole_s * own.share
+                self.taken[step, own.to_indices(batch)] += 1
+                worker.slots.array[0] += 0.001 * np.sin(step + me + np.arange(worker.slots.values))
+                worker.advance(worker.context.clock.steps + 1, c.now_s)
+            chooser.on_step(TimedStep(own.share, whole_s * own.share), c.now_s)
+        chooser.end()
+        self._exchange(worker, chooser)
+        c.merges[me] = worker.reduce(0, worker.slots.array[0], 1.0, c.now_s)
+
+    def _exchange(self, worker: Worker, chooser: PartChooser) -> None:
+        progress = worker.run_progress
+        peers = {
+            k: PeerProgress(each.step, each.training.part, each.ended)
+            for k, each in progress.live_peer_reports()
+            if each.training.part
+        }
+        chooser.hear(peers, self._c.now_s)
+        ahead = chooser.positions.step - worker.context.clock.steps
+        progress.training = replace(progress.training, ahead=ahead, part=chooser.report())
+        worker.context.now_s = self._c.now_s
+        worker.membership.send_progress()
