@@ -18,8 +18,18 @@ from decent.files import journal
 from decent.files.run_folder import RunFolder
 from decent.observe.formatting import format_count
 
-ROUTINE = "gradient", "request", "reply", "apply", "decline", "skip", "rotated"
-"""the events of steps and exchanges, which every run has"""
+ROUTINE = (
+    "gradient",
+    "request",
+    "reply",
+    "apply",
+    "decline",
+    "skip",
+    "rotated",
+    "edge added",
+    "edge dropped",
+)
+"""the events of steps, exchanges and edges, which a report does not list"""
 RESTARTED = "this worker has restarted"
 
 

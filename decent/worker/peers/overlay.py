@@ -39,13 +39,14 @@ def graph_and_members(
 ) -> tuple[Topology | HealingGraph, Members | None]:
     """Return a worker's graph, and its list of members unless its peers are all that it needs."""
     n = topology.n
-    if context.limits.lists_members and settings.heals and n > 1:
+    is_complete = len(topology.edges) == n * (n - 1) // 2
+    can_grow = settings.heals and settings.places > n > 1
+    if not context.limits.lists_members or (is_complete and not can_grow):
+        return topology, None
+    if settings.heals:
         graph = healing_graph(topology.family, n, max(n, settings.places))
         return graph, Members(context, n, graph.n)
-    is_sparse = len(topology.edges) < n * (n - 1) // 2
-    if context.limits.lists_members and settings.shares_progress and is_sparse:
-        return topology, Members(context, n, n)
-    return topology, None
+    return topology, Members(context, n, n) if settings.shares_progress else None
 
 
 @dataclass
