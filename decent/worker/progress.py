@@ -113,6 +113,16 @@ class ProgressTracker:
         self.reports[peer] = report
         self.finish |= report.finish
 
+    def is_lost(self, worker: int) -> bool:
+        """Return whether the others should do the work of `worker`.
+
+        A part of each batch is easily given back, so that does not wait until it counts as dead.
+        """
+        members = self._peers.members
+        if members is not None and self.training.part is not None and members.is_overdue(worker):
+            return True
+        return self._peers.is_dead(worker)
+
     def live_peer_reports(self) -> Iterator[tuple[int, m.Progress]]:
         """Yield the peers that are not dead, with their reports."""
         return (each for each in self.reports.items() if not self._peers.is_dead(each[0]))

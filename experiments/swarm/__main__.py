@@ -48,7 +48,7 @@ def measure(part: str, traces: Sequence[Path], home: Path) -> Iterator[Row]:
             for script in real.SCRIPTS:
                 for slowdown in (4, 100):
                     yield real.with_slow_worker(
-                        script, 8, slowdown, 400, 0.005, 256, home / f"{script}-{slowdown}"
+                        script, 8, slowdown, 200, 0.01, 256, home / f"{script}-{slowdown}"
                     )
 
 

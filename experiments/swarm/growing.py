@@ -31,6 +31,7 @@ SAMPLE_S = 0.2
 SCRIPT = Path(__file__).with_name("trainer.py")
 DEATHS = {0: 0.6, 3: 0.7, 6: 0.8}
 """host → the share of the steps after which it dies"""
+ONE_THREAD = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
 MBPS = 200.0
 LONGEST_STEP_S = 20.0
 
@@ -46,7 +47,11 @@ def grow_and_shrink(steps: int, home: Path) -> list[dict[str, Any]]:
     _copy_script(home)
     began_s = time.monotonic()
     subprocess.run(
-        [sys.executable, SCRIPT.name, str(steps)], cwd=home, check=True, capture_output=True
+        [sys.executable, SCRIPT.name, str(steps)],
+        cwd=home,
+        env=os.environ | ONE_THREAD,
+        check=True,
+        capture_output=True,
     )
     alone_s = time.monotonic() - began_s + steps * 2 * trainer_script.BATCH_SIZE * SAMPLE_S
     return [
@@ -74,11 +79,7 @@ def _run_hosts(steps: int, home: Path) -> list[Path]:
     command = [sys.executable, "-m", "decent", "worker", "-n", "2", "--averaging", "gossip"]
     command += ["--rendezvous", f"{{first}}:{uplinks.RENDEZVOUS_PORT}", "--name", "host-{me}"]
     command += ["-o", "run", SCRIPT.name, str(steps)]
-    environment = os.environ | {
-        "HF_HUB_OFFLINE": "1",
-        "OMP_NUM_THREADS": "1",
-        "DECENT_TOKEN": secrets.token_hex(16),
-    }
+    environment = os.environ | ONE_THREAD | {"DECENT_TOKEN": secrets.token_hex(16)}
     started: dict[int, subprocess.Popen[str]] = {}
     dead: set[int] = set()
     until_s = time.monotonic() + LONGEST_STEP_S * steps

@@ -88,7 +88,7 @@ class Scripts:
         peers = {
             k: PeerProgress(each.step, each.training.part, each.ended)
             for k, each in progress.live_peer_reports()
-            if each.training.part
+            if each.training.part and not progress.is_lost(k)
         }
         chooser.hear(peers, self._c.now_s)
         ahead = chooser.positions.step - worker.context.clock.steps

@@ -40,7 +40,7 @@ def warn_of_losses(account: Account, steps: int) -> Iterator[str]:
     counted = account["samples_left_out"]
     if counted and counted["share"] > MUCH_LEFT_OUT:
         yield (
-            f"{100 * counted['share']:.0f} % of the samples were left out, because the workers "
+            f"{100 * counted['share']:.2g} % of the samples were left out, because the workers "
             "that had them were lost, fell behind or lacked memory. Train that much longer"
         )
     if account["groups"] > 1:

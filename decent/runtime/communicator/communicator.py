@@ -327,7 +327,7 @@ class Communicator:
     def _send_peer_progress(self) -> None:
         progress = self.worker.run_progress
         peers = {
-            me: (self.worker.peers.is_dead(me), epoch, progress.reports.get(me))
+            me: (progress.is_lost(me), epoch, progress.reports.get(me))
             for me, epoch in self.worker.peers.epochs().items()
         }
         self._send_to_training(peers=peers, own=progress.report())

@@ -139,10 +139,12 @@ class Connections:
         both without the graph, and have checked the run's token."""
         for peer in self._endpoints.workers():
             record = members.record_of(peer)
-            is_well = record.epoch >= 0 and record.health is Health.ALIVE
+            is_well = (
+                record.epoch >= 0 and record.health is Health.ALIVE and peer not in self.removed
+            )
             if is_well or peer == self._spec.me or peer >= members.places:
                 continue
-            endpoint = self._endpoints.find(peer)
+            endpoint = self._read_endpoint(peer)
             if endpoint.gone:
                 if record.health is not Health.GONE:
                     self._findings.append(ConnectionEvent(peer, "gone", endpoint.gone))
@@ -163,6 +165,14 @@ class Connections:
                 del self._dialled[peer], self._unused_s[peer]
                 self._searches.pop(peer, None)
 
+    def _read_endpoint(self, peer: int) -> Endpoint:
+        """Return a peer's endpoint, and note whether its machine was removed."""
+        endpoint = self._endpoints.find(peer)
+        self.removed.discard(peer)
+        if endpoint.removed:
+            self.removed.add(peer)
+        return endpoint
+
     def _give_up_if_gone(self, worker: Worker, peer: Peer) -> bool:
         """Give up a peer that will never start or was removed. Return whether it is gone."""
         is_awaited = peer.state == "expected" or not (peer.has_sent_hello or peer.state == "dead")
@@ -171,10 +181,7 @@ class Connections:
         is_remote = bool(self._spec.here) and peer.id not in self._spec.here
         if not (is_awaited or is_remote):
             return False
-        endpoint = self._endpoints.find(peer.id)
-        self.removed.discard(peer.id)
-        if endpoint.removed:
-            self.removed.add(peer.id)
+        endpoint = self._read_endpoint(peer.id)
         if not (endpoint.gone and (is_awaited or endpoint.removed)):
             return False
         if not peer.gone:

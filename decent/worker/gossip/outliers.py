@@ -25,6 +25,8 @@ SAMPLE = 2048
 """about so many parameters are followed"""
 ABRUPT = 0.25
 """Without a majority to compare with, a step is too large from this share of the parameters."""
+GROWTH = 0.75
+"""k steps lead k to this power times as far as one: ½ if they are random, 1 if they are equal."""
 CALM = 10
 """usual changes in a row after which a worker counts again"""
 NAMED_AFTER = 3
@@ -72,7 +74,7 @@ class StepScreen:
         distance = float(np.linalg.norm(now - self._before))
         if not 1e-9 * self._norm < distance < LARGEST:
             return
-        size = distance / math.sqrt(max(1, self._context.clock.steps - self._steps))
+        size = distance / max(1, self._context.clock.steps - self._steps) ** GROWTH
         self._before = now
         self._steps = self._context.clock.steps
         largest = max(size, self._refused)

@@ -83,6 +83,11 @@ class Members:
         """The members whose first record is needed before training begins."""
         return [] if self._is_large else [k for k in self.others if k not in self.entries]
 
+    def is_overdue(self, worker: int) -> bool:
+        """Return whether a suspect has had the time that a living one usually needs to answer."""
+        since_s = self._suspected_s.get(worker, math.inf)
+        return self._context.now_s > since_s + self._context.limits.silent_s / 2
+
     def having(self, health: Health) -> list[int]:
         return sorted(k for k, each in self.entries.items() if each.record.health is health)
 
