@@ -148,7 +148,9 @@ class SampleLeases:
         excess = -lacking[self.me]
         if excess <= TOLERANCE_S * rates[self.me]:
             return
-        gift = batch * int(excess / batch + 0.25)
+        # A slow worker rounds up, because all would wait for its last batch.
+        rounding = max(0.25, 1 - rates[self.me] / max(rates.values()))
+        gift = batch * int(excess / batch + rounding)
         takers = {owner: count for owner, count in lacking.items() if count > 0}
         for owner in sorted(takers, key=takers.__getitem__):
             count = round(gift * takers[owner] / sum(takers.values()))

@@ -7,6 +7,7 @@ planned steps would not end by the deadline, or if a user has asked to finish.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -24,6 +25,8 @@ PAUSE_S = 0.02
 """between two questions to the communicator, while this worker waits for samples"""
 WAIT_SHARE = 0.01
 """the share of a step's time for which training waits for the communicator's answer"""
+SLOW_STEP_S = 5.0
+"""A first step of this length counts as the worker's speed, which takes more steps to measure."""
 MOST_LEASING = 32
 """the largest run that divides epochs by speed: each worker tells all others its table"""
 
@@ -72,6 +75,8 @@ class RunProgress:
         self._division: EpochDivision | None = None
         self._stored_division: Mapping[str, Any] | None = None
         self._has_stepped = False  # in this process
+        self._first_pass_s = 0.0  # when the latest pass before the first step began
+        self._slow_step_s = 0.0  # that step, if it was slow
         self._told: m.Training | None = None
         self._own = m.Progress(m.Training())
         self.neighbours: Mapping[int, Neighbour] = {}
@@ -141,6 +146,8 @@ class RunProgress:
         self.own_steps += 1
         if not self._has_stepped:
             self._has_stepped = True
+            first_s = time.perf_counter() - (self._first_pass_s or math.inf)
+            self._slow_step_s = first_s if first_s > SLOW_STEP_S else 0.0
             self._choose_division()
         before = self.step
         advance = 1.0 if self._division is None else self._division.on_step(self._exact)
@@ -217,6 +224,8 @@ class RunProgress:
 
     def before_pass(self, division: EpochDivision) -> None:
         """Restore a loader's position in a resumed or late worker, from its checkpoint or peers."""
+        if not self._has_stepped:
+            self._first_pass_s = time.perf_counter()
         if self._has_stepped or not (self._may_lease and self.planned) or division.is_leased:
             return
         if not self._resume_division(division) and self._world.rejoins:
@@ -349,7 +358,7 @@ class RunProgress:
     def exchange_data_positions(self) -> None:
         """Fetch the peers' data positions from the communicator, and send it our progress."""
         if self._division is not None:
-            self._ask_communicator(wait_s=WAIT_SHARE * self._own.step_s)
+            self._ask_communicator(wait_s=WAIT_SHARE * (self._own.step_s or self._slow_step_s))
         self.send_progress()
 
     def wait_for_peers(self) -> Mapping[int, Neighbour]:
@@ -371,7 +380,9 @@ class RunProgress:
         if answer is None:
             return
         own, self.neighbours = answer
-        self._own = m.Progress(self._own_report(), own.steps, own.step_s, own.since)
+        self._own = m.Progress(
+            self._own_report(), own.steps, own.step_s or self._slow_step_s, own.since
+        )
         if self._division is not None:
             self._division.update(self._own, self.neighbours)
 

@@ -8,14 +8,15 @@ takes over. A worker without a part still runs through the steps, on the smalles
 from __future__ import annotations
 
 from collections.abc import Mapping
+from statistics import median
 from typing import NamedTuple
 
-from decent.worker.parts.planner import Planner, Sizes, equal_sizes, fits
+from decent.worker.parts.planner import PROPORTIONAL, Planner, Sizes, balance, equal_sizes, fits
 from decent.worker.parts.positions import BEHIND_S, PeerProgress, Positions
 from decent.worker.parts.slices import NOTHING, WHOLE, BatchSlice, Grid
 from decent.worker.parts.speedup import Speedup, Timing
 from decent.worker.parts.times import StepTimes
-from decent.worker.wire.messages import MAX_CLAIMS, Claim, Division, Offer, Part, PartStage
+from decent.worker.wire.messages import MAX_CLAIMS, Claim, Division, Offer, Pace, Part, PartStage
 
 UNPLANNED = 500
 """A training of unknown length is taken to go on for its steps so far, and so many more."""
@@ -25,6 +26,9 @@ RARELY = 8
 """steps between two comparisons, once the parts have settled"""
 DISTURBED = 0.1
 """A time says little about the machine if a core was lacking for this share of it."""
+FEW = 4
+SLOWER = 2.5
+"""Among more workers, a first step of so many times their median is not just a longer warm-up."""
 LISTED_SIZES = 12
 NOBODY = 2**32
 """ranks after every worker"""
@@ -100,13 +104,26 @@ class PartChooser:
         offers = {k: each.part.offer for k, each in self.positions.peers.items() if each.trains}
         offers[self._me] = self.offer
         self._coarsen_grid(offers)
-        sizes = {} if self._is_late else equal_sizes(self.grid, offers)
+        sizes = {} if self._is_late else self._first_sizes(offers)
         if among:  # nobody would take the place of a spare, so each has a part
             sizes = dict.fromkeys(range(among), self.grid.least)
             sizes |= equal_sizes(self.grid, dict.fromkeys(sizes, Offer()))
         self._divisions = [_division(self._divisions[0].step, sizes)]
         self._version = 0
         self._author = NOBODY if self._is_late or among else self._me
+
+    def _first_sizes(self, offers: Mapping[int, Offer]) -> Sizes:
+        """Return equal parts, but smaller ones for workers whose first step stood out."""
+        firsts_s = {k: each.part.first_s for k, each in self.positions.peers.items() if k in offers}
+        firsts_s[self._me] = self._first_s
+        usual_s = median(firsts_s.values())
+        paced = {worker: Offer(most=each.most) for worker, each in offers.items()}
+        for worker, first_s in firsts_s.items():
+            if len(offers) > FEW and 0 < SLOWER * usual_s < first_s:
+                paced[worker] = paced[worker]._replace(
+                    pace=Pace(0, round(PROPORTIONAL.varying * first_s / usual_s))
+                )
+        return balance(self.grid, paced)
 
     def take_whole(self, now_s: float) -> None:
         """Take whole batches from now on, because steps cannot be divided."""
@@ -221,6 +238,7 @@ class PartChooser:
         whole = self.times.sizes[0] / self.grid.items
         if pace and 0 < share < whole and step >= max(self._trial.stop, self._divisions[-1].step):
             cost_s = max(pace.step_s(whole) - pace.step_s(share), pace.step_s(share) / 2)
+            cost_s *= 1 + max(0, len(self.latest_sizes) - FEW)  # each one's trial delays them all
             if self.speedup.is_trial_due(self._trial_steps * cost_s, now_s):
                 self.speedup.trials += 1
                 self._trial = range(step + self.ahead, step + self.ahead + self._trial_steps)
