@@ -127,6 +127,9 @@ def test_machines_join_without_a_place_and_outlive_the_first(
         last = [runs[0].files.invitation.read_text().strip()]
     later = [project.start(*words, "-o", run.folder.name, *last) for run in runs[1:]]
     project.wait_for_marks(all_hear(range(3), 3), first, *later)
+    if way == "token":
+        stranger = decent(*words, "-o", project.folder / "stranger", project.folder / "train.py")
+        assert "have another token" in " ".join(stranger.stderr.split())
     first.kill()
     project.mark("end")
     for command, run in zip(later, runs[1:], strict=True):

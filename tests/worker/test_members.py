@@ -196,8 +196,8 @@ def test_a_grown_run_resumes_with_its_edges() -> None:
 
 @pytest.mark.parametrize("graph", ["", "complete"])
 def test_a_download_goes_on_while_bytes_arrive(graph: str) -> None:
-    network = Network(family("complete", 3), Link(0.02), uplink_bps=800, header_bytes=0)
-    c = swarm(3, 500, testing.rejoin(2, 1), graph=graph, network=network, values=24 * VALUES)
+    network = Network(family("complete", 3), Link(0.02), uplink_bps=1200, header_bytes=0)
+    c = swarm(3, 500, testing.rejoin(2, 1), graph=graph, network=network, values=48 * VALUES)
     assert c.run(1.5 * LIMITS.start_s).workers[2].joining
     c.run(400, until=lambda c: not c.workers[2].joining)
     assert not c.down
@@ -282,3 +282,30 @@ def test_nothing_is_sent_again_on_a_slow_link_that_loses_nothing() -> None:
     network = Watched(family("circulant", 6), Link(0.02), uplink_bps=500, header_bytes=0)
     assert_one_model(swarm(6, 10, network=network, values=4 * VALUES).run(1000))
     assert len(sent) == len({*sent})
+
+
+def test_workers_that_all_restart_from_their_checkpoints_find_each_other() -> None:
+    c = swarm(6, 20, *(testing.rejoin(me, 8) for me in range(6)), checkpoint_every=3).run(12)
+    assert all(each.ready for each in c.workers.values())
+    assert_one_model(c.run(100))
+
+
+def test_a_crowd_of_newcomers_passes_the_model_on() -> None:
+    network = Network(family("complete", 2), Link(0.02), uplink_bps=5000, header_bytes=0)
+    joins = [testing.rejoin(me, 1) for me in range(1, 10)]
+    c = swarm(2, 500, *joins, testing.kill(0, 45), network=network, values=16 * VALUES, absent=[1])
+    c.run(2).run(200, until=lambda c: not any(each.joining for each in c.workers.values()))
+    assert c.alive == [*range(1, 10)]
+    assert c.now_s < 200
+
+
+@pytest.mark.parametrize("code", ["dense", "sparse"])
+@pytest.mark.parametrize("tails", [1, 3, 100])
+def test_a_new_edge_does_not_disturb_models_that_are_very_close(code: str, tails: float) -> None:
+    random = np.random.default_rng(0)
+    first = 0.05 * random.standard_t(tails, 1024) + 1e-5 * random.normal(size=(6, 1024))
+    c = swarm(6, 15, testing.kill(0, 1), code=code, initial=first, learner=lambda worker: None)
+    c.run(14, until=lambda c: models(c).std(0).mean() > 2e-5)
+    assert c.now_s == 14
+    assert len(graph_of(c).edges) == 10
+    assert all(edge.model.is_settled for edge in c.workers[1].exchanges.edges.values())

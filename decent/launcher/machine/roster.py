@@ -119,6 +119,8 @@ def extend_loss_curve(
     if member.state != "training" or member.loss is None:
         return [*losses]
     kept = [point for point in losses if point[0] < member.step]
+    if kept and kept[-1][1] == member.loss:  # a spare has no new one
+        return kept
     if kept and member.step - kept[-1][0] < (member.step - kept[0][0]) / MOST_LOSSES:
         return kept
     if len(kept) >= MOST_LOSSES:

@@ -74,10 +74,13 @@ def _check_workers(run: Path, ledgers: Ledgers, results: Results) -> Iterator[Fi
     files = RunFolder(run)
     there = {worker.me for worker in files.existing_workers()}
     count = _count_workers(run) or max(there, default=-1) + 1
+    expected = {*range(count)}
+    if files.config.is_file() and toml.read(files.config).get("averaging") == "gossip":
+        expected |= there  # the run may have grown
     own = {me for each in read_machines(run) if each.here for me in each.workers}
-    elsewhere = {me for me in range(count) if me not in own and files.ran_elsewhere(me)}
+    elsewhere = {me for me in expected if me not in own and files.ran_elsewhere(me)}
     there -= elsewhere
-    for me in sorted(({*range(count)} - elsewhere) ^ there):
+    for me in sorted((expected - elsewhere) ^ there):
         if me < count:
             yield Finding(f"worker {me}: its folder is missing", [me])
         else:

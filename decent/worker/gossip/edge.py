@@ -39,6 +39,8 @@ RESOLUTION = 2 * UNIT
 """of q, so that half of it is a whole number of z's units"""
 SETTLED = 0.95
 """z has reached the models when an exchange leaves this share of the distance, or more"""
+SETTLED_IN_THIRDS = 0.6
+"""the same for the dense code, where an exchange leaves a third (see `_in_thirds`)"""
 CHECKED = 64
 """the approximate number of values of z that the ends compare in an exchange"""
 
@@ -64,9 +66,9 @@ class Piece:
     previous: Half | None = None
     """its half of the exchange before, which the peer may not have received"""
     distance: float | None = None
-    """‖x − z‖ before the latest exchange while z approaches the models, and None afterwards"""
+    """from x to z before the latest exchange while z approaches the models, and None afterwards"""
     distances: float = 0.0
-    """the sum of that norm over the later exchanges"""
+    """the sum of ‖x − z‖ over the later exchanges"""
 
 
 class EdgeModel:
@@ -119,7 +121,19 @@ class EdgeModel:
         if changes.reach(LARGEST):
             return None
         state = self.pieces[piece]
-        if state.distance is not None:
+        if (
+            state.distance is not None
+            and self._has_dense_code
+            and self._context.limits.settles_in_turns
+        ):
+            largest = np.maximum.reduceat(
+                np.abs(changes.values), range(0, changes.values.size, m.GROUP)
+            )
+            distance = float(np.linalg.norm(largest))
+            state.distance = distance if distance < SETTLED_IN_THIRDS * state.distance else None
+            if state.distance is not None and largest.max() < dense.LARGEST_SCALE * RESOLUTION:
+                changes = _in_thirds(changes.values, largest)
+        elif state.distance is not None:
             state.distance = changes.norm if changes.norm < SETTLED * state.distance else None
         mixes = state.distance is None
         if mixes:
@@ -226,6 +240,15 @@ class EdgeModel:
                 for each in stored
             )
             self.pieces[piece] = Piece(number, sent, previous, distance, distances)
+
+
+def _in_thirds(values: Array, largest: Array) -> Changes:
+    """Round `values` for the code of two bits, so that a third of each group's `largest` is left.
+
+    The code's own scale suits the mass of the values. The largest would need dozens of exchanges.
+    """
+    scales = np.repeat(np.maximum(2 / 3 * largest, RESOLUTION), m.GROUP)[: values.size]
+    return Changes.of(np.clip(np.rint(values / scales), -1, 1) * scales)
 
 
 def _stored(half: Half | None) -> list[Any] | None:

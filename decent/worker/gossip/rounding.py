@@ -67,7 +67,7 @@ class EdgeEncoding(Encoding):
             if edge.peer.state != "dead" and not sees(peer) and edge.model.is_settled
         }
         peer = max(usual, key=usual.__getitem__, default=-1)
-        is_local = all(map(sees, self.gossip.peers.neighbours))
+        is_local = all(map(sees, self.gossip.peers.neighbours or self.gossip.peers))
         if is_local or not np.abs(values).max() < LARGEST:
             return None
         exact = values.astype(np.float64)

@@ -67,6 +67,7 @@ class WholeModels(Method):
             self.parts.peers,
             self._on_downloaded,
             from_all=self._are_models_close and self.reductions.returned,
+            in_turns=self.parts.settings.heals and self.reductions.returned,
         )
 
     def _on_downloaded(self, vector: Array, steps: int) -> None:

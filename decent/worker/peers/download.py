@@ -16,6 +16,8 @@ from decent.worker.peers.peer import Peers
 from decent.worker.slots import Array, Slots
 from decent.worker.wire import messages as m
 
+GATHER_S = 0.5
+"""the time in which a newcomer hears of others that have come with it"""
 LEAST_WINDOW = 6
 """rounded chunks in flight, so that a download gets its share of a link that gossip fills"""
 
@@ -51,9 +53,12 @@ class ParameterDownload:
     peers: Peers
     done: Callable[[Array, int], None]
     from_all: bool = False
+    in_turns: bool = False
+    """whether no more newcomers read at once than members have a model. Each then helps the next"""
     _sources: dict[int, ChunkStream] = field(default_factory=dict)
     _dropped_s: dict[int, float] = field(default_factory=dict)  # when a source was given up
     _end_s: float = math.inf  # when to give up, unless a chunk comes
+    _begin_s: float = math.inf
     _steps: int = 0
 
     def __post_init__(self) -> None:
@@ -64,6 +69,11 @@ class ParameterDownload:
         """Request the next chunks of the model, and retry those that have timed out."""
         now_s = self.context.now_s
         limits = self.context.limits
+        if self.in_turns and any(map(self._can_send, self.peers)):
+            self._begin_s = min(self._begin_s, now_s + GATHER_S)
+        if self._waits_for_turn:
+            self._end_s = math.inf
+            return
         self._end_s = min(self._end_s, now_s + limits.start_s)
         if now_s >= self._end_s:
             message = (
@@ -88,7 +98,19 @@ class ParameterDownload:
 
     def next_s(self) -> float:
         """Return the time at which `poll` has to be called next, apart from heartbeats."""
+        if self._waits_for_turn:
+            return self._begin_s if self.context.now_s < self._begin_s else math.inf
         return min([self._end_s, *(each.next_s() for each in self._sources.values())])
+
+    @property
+    def _waits_for_turn(self) -> bool:
+        members = self.peers.members
+        if members is None or not self.in_turns:
+            return False
+        if self.context.now_s < self._begin_s < math.inf:
+            return True
+        joining = members.joining - members.absent
+        return 0 < members.count - len(joining) <= sum(each < self.context.me for each in joining)
 
     def _can_send(self, worker: int) -> bool:
         members = self.peers.members

@@ -138,7 +138,7 @@ class Overlay:
         contact.told = contact.ours
         repeat_after = contact.heard if contact.has_gap else None
         is_all = contact.sent == self.members.changes and (
-            self.has_list or not self.members.is_late
+            self.has_list or not self._events.is_joining
         )
         return News(contact.ours, after, contact.sent, is_all, repeat_after, tuple(records))
 
