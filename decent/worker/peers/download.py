@@ -74,6 +74,8 @@ class ParameterDownload:
         if self._waits_for_turn:
             self._end_s = math.inf
             return
+        if self.from_all and any(each.answered for each in self._sources.values()):
+            self._end_s = math.inf  # chunks wait behind gossip. A source that fails is given up
         self._end_s = min(self._end_s, now_s + limits.start_s)
         if now_s >= self._end_s:
             message = (
