@@ -254,7 +254,16 @@ def test_runs_that_cannot_be_resumed(tmp_path: Path) -> None:
         refused("this run is still running")
 
 
-@pytest.mark.parametrize("option", ["-n 3", "--seed 1", "--set steps=5", "-o x"])
+def test_a_run_that_cannot_grow_resumes_only_with_its_size(tmp_path: Path) -> None:
+    out = folder(tmp_path)
+    for worker in range(3):
+        keep(out, worker, 1)
+    done = decent("launch", "--resume", out, "-n", "4")
+    assert done.exit_code == 2
+    assert "cannot go on with -n 4" in " ".join(done.stderr.split())
+
+
+@pytest.mark.parametrize("option", ["--seed 1", "--set steps=5", "-o x"])
 def test_a_run_resumes_without_other_settings(tmp_path: Path, option: str) -> None:
     out = folder(tmp_path)
     for worker in range(3):

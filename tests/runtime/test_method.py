@@ -63,7 +63,7 @@ def described(config: Config, arguments: dict[str, Any]) -> str:
         ("workers=17", {"averaging": "once"}, "once circulant poisson gossip exact"),
         ("", {"averaging": "local-sgd"}, "local-sgd complete everyone gossip int8 10"),
         ("", {"averaging": "diloco"}, "diloco complete everyone diloco int8 10"),
-        ("runtime.min_workers=1", {"averaging": "gossip"}, "gossip complete poisson gossip sign"),
+        ("runtime.min_workers=1", {"averaging": "gossip"}, "gossip circulant poisson gossip sign"),
         # what the user has set stays
         ("topology=line", {"averaging": "gossip"}, "gossip line poisson gossip sign"),
         (

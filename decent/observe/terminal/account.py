@@ -38,7 +38,7 @@ def account_for(results: Sequence[WorkerResult]) -> Account:
 def warn_of_losses(account: Account, steps: int) -> Iterator[str]:
     """Yield warnings about a run of so many `steps` that has lost samples or edges."""
     counted = account["samples_left_out"]
-    if counted and counted["share"] > MUCH_LEFT_OUT:
+    if counted and account["members"] and counted["share"] > MUCH_LEFT_OUT:
         yield (
             f"{100 * counted['share']:.2g} % of the samples were left out, because the workers "
             "that had them were lost, fell behind or lacked memory. Train that much longer"
@@ -67,7 +67,7 @@ def describe_account(summary: Summary) -> str:
         )
     counted = account["samples_left_out"]
     is_gossip = summary["averaging"] == "gossip"
-    if counted and (lines or is_gossip):
+    if counted and (lines or is_gossip or counted["share"] > MUCH_LEFT_OUT):
         since = f" from step {counted['first_step']} on" if counted["first_step"] > 1 else ""
         lines.append(f"samples left out{since}: {100 * counted['share']:.1f} %")
     for worker, share in account["slowed_by"].items() if lines else ():
