@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import runpy
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,7 @@ from decent.dev.reproduce.experiment import Experiment
 from decent.dev.reproduce.run import readme_with
 
 HOME = Path(__file__).resolve().parents[2] / "experiments"
-OTHERS = ("__pycache__", "programs", "baselines")  # these have their own commands and tests
+OTHERS = ("__pycache__", "programs", "baselines", "swarm")  # with their own commands and tests
 FOLDERS = [path for path in HOME.iterdir() if path.is_dir() and path.name not in OTHERS]
 EXPERIMENTS = [Experiment(path) for path in sorted(FOLDERS)]
 
@@ -64,3 +65,9 @@ def test_jobs_use_no_run_of_other_code(tmp_path: Path, monkeypatch: pytest.Monke
     ledger = contest.Ledger(tmp_path / "runs.jsonl", contest.KINDS)
     run = contest.Run(None, "default")
     assert [contest.Contest(ledger, 0, code).together(run)["loss"] for code in "aab"] == [1, 1, 2]
+
+
+def test_the_swarm_experiment_sees_a_small_run_heal() -> None:
+    row = runpy.run_path(str(HOME / "swarm/large.py"))["lose_many"](10)
+    assert 1 <= row["healed after, dead_s"] < 2
+    assert 0 < row["control, kB/s"] < 20
