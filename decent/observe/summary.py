@@ -103,9 +103,8 @@ def summarise(
         notices += _exchange_rate_warning(outcome, graph)
     notices += contribution.warn_of_rare_exchanges(_reported_results(outcome), method)
     account = account_for(_reported_results(outcome))
-    notices += warn_of_losses(
-        account, max((each.get("steps") or 0 for each in results.values()), default=0)
-    )
+    most_steps = max((each.get("steps") or 0 for each in results.values()), default=0)
+    notices += warn_of_losses(account, most_steps, method["averaging"])
     summary: Summary = {
         "decent": VERSION,
         "environment": describe_environment(),

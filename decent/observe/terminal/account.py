@@ -35,10 +35,11 @@ def account_for(results: Sequence[WorkerResult]) -> Account:
     }
 
 
-def warn_of_losses(account: Account, steps: int) -> Iterator[str]:
+def warn_of_losses(account: Account, steps: int, averaging: str | None) -> Iterator[str]:
     """Yield warnings about a run of so many `steps` that has lost samples or edges."""
     counted = account["samples_left_out"]
-    if counted and account["members"] and counted["share"] > MUCH_LEFT_OUT:
+    # The default has its own warnings about lost workers and a lack of memory.
+    if averaging != "all" and counted and counted["share"] > MUCH_LEFT_OUT:
         yield (
             f"{100 * counted['share']:.2g} % of the samples were left out, because the workers "
             "that had them were lost, fell behind or lacked memory. Train that much longer"
