@@ -417,7 +417,7 @@ def test_no_documented_command_gets_the_notice() -> None:
         source = words[0] if words[0] in finder.included_files("launch") else None
         is_script = any(word.endswith(".py") and "=" not in word for word in words)
         script = Script(file=str(OWN)) if is_script else Script()
-        own_files = [each for each in settings if re.search(r"\.py:|\.toml$", each)]
+        own_files = [each for each in settings if re.search(r"\.py:|\.(toml|csv)$", each)]
         options_of_own = tuple(each.partition("=")[0] + "." for each in own_files)
         settings = [
             each for each in settings if not (each in own_files or each.startswith(options_of_own))
