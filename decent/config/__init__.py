@@ -498,7 +498,7 @@ class Config(Strict, frozen=True):
 
     @property
     def heals(self) -> bool:
-        """Whether the graph closes its gaps. One that the user has named stays as it is."""
+        """Whether lost neighbours are replaced. A graph that the user has named never changes."""
         is_default = "topology.name" in self.defaulted and self.topology.name in HEALING_FAMILIES
         return is_default and self.method.name == "network" and self.schedule.name != "never"
 

@@ -79,7 +79,7 @@ class SamplesLeftOut(TypedDict):
 
 
 class Account(TypedDict):
-    """What it has cost a run that workers were slow, came and went."""
+    """The samples and time that a run has lost to slow or absent workers."""
 
     samples_left_out: SamplesLeftOut | None
     slowed_by: dict[str, float]

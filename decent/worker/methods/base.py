@@ -1,4 +1,4 @@
-"""What a worker asks of its method, and what all methods share: meetings and the final merge."""
+"""The interface of the averaging methods, with their shared code for meetings and the merge."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from decent.worker.wire import messages as m
 
 @dataclass(frozen=True)
 class WorkerParts:
-    """What a method gets from its worker."""
+    """The parts of a worker that its averaging method uses."""
 
     context: Context
     topology: Topology
