@@ -4,6 +4,7 @@ imports, and files that the configuration names. Nothing is imported or run."""
 from __future__ import annotations
 
 import ast
+import gc
 import os
 import re
 import sys
@@ -19,7 +20,6 @@ from decent.inputs.notebook import python_sources
 from decent.inputs.trust import is_import_path
 
 PARSING = Lock()
-"""ast.parse may fail in Python 3.11 if two threads use it at the same time"""
 SITE_FOLDERS = "site-packages", "dist-packages"
 MOST_IN_FOLDER = 50
 """A folder with more files that are not code has data."""
@@ -136,8 +136,19 @@ def parse_source(data: bytes, name: str) -> ast.Module:
     tree = ast.Module([], [])
     for source in python_sources(data, name):
         with suppress(SyntaxError, ValueError, RecursionError), PARSING:
-            tree.body += ast.parse(source).body
+            tree.body += _parse(source).body
     return tree
+
+
+def _parse(source: str | bytes) -> ast.Module:
+    """Call `ast.parse`. Python 3.11 fails if a garbage collection lets another thread parse too."""
+    collects = gc.isenabled()
+    gc.disable()
+    try:
+        return ast.parse(source)
+    finally:
+        if collects:
+            gc.enable()
 
 
 def _imported_names(file: Path, module: str, always: bool) -> list[str]:
