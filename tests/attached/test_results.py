@@ -138,9 +138,10 @@ logger = logging.getLogger("rows")
 logger.addHandler(logging.FileHandler("logging.txt"))
 logger.addHandler(logging.FileHandler("opened late.txt", "w", delay=True))
 write("process.txt", "w", os.getpid())
+is_resumed = os.path.exists(os.environ["NOTES"] + "/../marked")
 
 def log(epoch):
-    row = f"{epoch} {len(batch['i']) > 2}"  # repeated steps have the smallest batches
+    row = f"{epoch} {not is_resumed or step >= 37}"  # false in the steps that are repeated
     for name in ("reopened.csv", "appended.csv", "removed.csv", "logs/in a new folder.csv"):
         write(name, "a", row)
     table.writerow([row])

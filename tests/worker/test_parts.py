@@ -155,3 +155,16 @@ def test_no_report_gives_an_empty_batch(heard: list[dict[int, PeerProgress]]) ->
         assert part
         assert 0 <= chooser.report().share <= 1
         chooser.on_step(TimedStep(len(part) / 16, 0.1), step)
+
+
+@pytest.mark.parametrize(("peer_step", "share"), [(98, 0.5), (20, 1.0)])
+def test_a_peer_that_is_about_to_reach_the_checkpoint_keeps_its_part(
+    peer_step: int, share: float
+) -> None:
+    chooser = PartChooser(1, 1, 99, 0.1, Offer())
+    chooser.skips_to = 100
+    chooser.hear({0: PeerProgress(0, Part(1.0))}, 0.0)
+    chooser.divide(Grid(16, 2, 2), 0.0)
+    chooser.on_step(TimedStep(0.0, 0.1), 0.0)
+    chooser.hear({0: PeerProgress(peer_step, Part(0.0, stage=PartStage.CATCHING_UP))}, 0.0)
+    assert chooser.share_at(100) == share

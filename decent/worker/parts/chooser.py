@@ -282,8 +282,11 @@ class PartChooser:
                 self._version = part.version
                 self._author = worker
                 self._add_divisions(*part.divisions)
-            is_ready = part.stage in (PartStage.OBSERVING, PartStage.DIVIDING) and not has_ended
-            if is_ready and front - step <= positions.far:
+            is_ready = part.stage in (PartStage.OBSERVING, PartStage.DIVIDING)
+            if part.stage is PartStage.CATCHING_UP and front - step <= positions.tolerance:
+                # Workers that resume together arrive together, but their reports are late.
+                is_ready = worker in self.latest_sizes and step < self.skips_to
+            if is_ready and not has_ended and front - step <= positions.far:
                 offers[worker] = part.offer
         self._coarsen_grid(offers)
         has_part = share or self.share_at(max(positions.step, self._divisions[-1].step))
