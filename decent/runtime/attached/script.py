@@ -188,7 +188,10 @@ class ScriptObserver:
         self._frozen = [each for each in optimized_parameters(optimizers) if id(each) not in ids]
         self._kinds = [(each.dtype, each.device) for each in learnable]
 
+        arrived_s = time.perf_counter()
         self.turns.wait_for_all()
+        if self.loaders.first_batch_s is not None:  # the time of the first step is the worker's own
+            self.loaders.first_batch_s += time.perf_counter() - arrived_s
         self._choose_seed()
         self.numbers.begin_training()
         model = ScriptModel(learnable, self.framework.models)
