@@ -200,6 +200,10 @@ class ExchangeTable(Strict, frozen=True):
     max_open: Count = 4
     """Maximum number of exchanges of whole models in flight per worker. Not for ideal and
     round-based methods."""
+    wait: Annotated[float, Meta(ge=0, le=10)] | Literal["auto"] = "auto"
+    """How long a step of "all" or "gossip" may wait for the peers' same step, on average and as a
+    share of its own time. 0 never waits. "auto" waits where that pays, if workers divide the
+    batches of an unchanged script."""
 
 
 class RuntimeTable(Strict, frozen=True):
@@ -501,6 +505,20 @@ class Config(Strict, frozen=True):
         """Whether lost neighbours are replaced. A graph that the user has named never changes."""
         is_default = "topology.name" in self.defaulted and self.topology.name in HEALING_FAMILIES
         return is_default and self.method.name == "network" and self.schedule.name != "never"
+
+    @property
+    def can_wait(self) -> bool:
+        """Whether steps can wait for exchanges. A user's schedule or rate keeps its times."""
+        own = self._averaging_keys().keys() - {*self.defaulted}
+        has_times = any(key.startswith("schedule.") or key in _averaging.RATES for key in own)
+        return self.schedule.name == "continuous" or (self.averaging == "gossip" and not has_times)
+
+    @property
+    def wait(self) -> float | None:
+        """The share of a step that it may wait for its exchanges; None if the workers choose it."""
+        if not self.can_wait:
+            return 0.0
+        return None if self.exchange.wait == "auto" else self.exchange.wait
 
     @property
     def can_grow(self) -> bool:

@@ -78,6 +78,17 @@ class SamplesLeftOut(TypedDict):
     first_step: int
 
 
+class Waits(TypedDict):
+    """How steps have waited for their exchanges (see `worker.step_wait`)."""
+
+    steps: float
+    """the share of the steps whose exchanges were complete before the next"""
+    time: float
+    """the time of the waits, divided by that of the steps"""
+    expected: float
+    """the shortest wait that the links and processors allow, as a share of a step"""
+
+
 class Account(TypedDict):
     """The samples and time that a run has lost to slow or absent workers."""
 
@@ -90,6 +101,9 @@ class Account(TypedDict):
     """the most that a named graph has fallen into"""
     members: list[tuple[float, int, int]]
     """the seconds, the run's step and the number of workers, whenever that number changed"""
+    waits: NotRequired[Waits]
+    means: NotRequired[tuple[int, int]]
+    """the means over all workers that were completed, and that the schedule has asked for"""
 
 
 class PartLimits(TypedDict, total=False):

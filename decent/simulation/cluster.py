@@ -138,6 +138,7 @@ class Cluster:
         self._followers: dict[int, CatchUpPolicy] = {}
         self.workers = {worker.me: worker for worker in workers}
         self._downloading: set[int] = set()
+        self._waiting: set[Worker] = set()  # for the exchanges of their latest step
         self._make = make
         self.network = network
         self.learner = learner
@@ -332,7 +333,7 @@ class Cluster:
         with worker.measured_step():
             self.learner(worker)
         worker.advance(worker.context.clock.steps + 1, self.now_s)
-        self._schedule_next_step(worker)
+        self._waiting.add(worker)
 
     def _act_if_alive(self, worker: Worker, act: Callable[[Worker], None]) -> None:
         """Call `act` unless the worker is dead or replaced; if it is paused, the call waits."""
@@ -344,6 +345,9 @@ class Cluster:
             return
         try:
             act(worker)
+            if worker in self._waiting and not worker.wait.is_open:
+                self._waiting.remove(worker)
+                self._schedule_next_step(worker)
             if worker.context.fatal is not None:
                 raise worker.context.fatal
         except DecentError as error:

@@ -36,6 +36,7 @@ OF_PROTOCOL = (
     "merge.alone",
     "exchange.clip",
     "exchange.max_open",
+    "exchange.wait",
     "simulation.momentum",
     "simulation.churn",
 )
@@ -131,6 +132,8 @@ def unused_keys(
 
 def _unused_by_processes(config: Config) -> Iterator[str]:
     yield "simulation.*"
+    if config.runtime.record:
+        yield "exchange.wait"
     if not round_names.is_round_based(config):
         yield "method.*"
     if config.script.is_set:
@@ -240,6 +243,8 @@ def _unused_with_other_keys(config: Config) -> Iterator[str]:
         yield "topology.rate"
     if config.topology.name not in FAMILIES:
         yield from (f"topology.{option}" for option in config.topology.options)
+    if not config.can_wait:
+        yield "exchange.wait"
     if config.exchange.codec != "topk":
         yield from OF_TOP_K
     may_change_codec = config.script.is_set and "exchange.codec" in config.defaulted

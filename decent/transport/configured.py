@@ -90,6 +90,7 @@ def limits(config: Config, values: int, itemsize: int, remote: bool) -> Limits:
         start_s=runtime.start_s,
         silent_s=runtime.silent_s,
         dead_s=runtime.dead_s,
+        wait=config.wait,
         window=WINDOW[remote],
         retry_least_s=RETRY_LEAST_S[remote],
     )

@@ -109,6 +109,10 @@ class Limits:
     """whether a chunk is sent again only after a probe has shown it to be lost (see `flow`)"""
     lists_members: bool = True
     """whether workers that are not all connected may keep a list of the members"""
+    finds_slow_edges: bool = True
+    """whether the trees of a mean avoid edges with long round trips"""
+    wait: float | None = 0.0
+    """the share of the time that steps may wait for exchanges; None lets `step_wait` choose"""
 
 
 class LocalPeers:
@@ -154,7 +158,7 @@ class Stats(Checkpointed):
     models_sent: float = 0.0
     bytes_sent: int = 0
     bytes_received: int = 0
-    repeated: int = 0  # chunks that were requested again
+    repeated: int = 0  # chunks that were sent or requested again
     duplicates: int = 0  # requests that arrived twice
     values_mixed: int = 0
     refused: int = 0  # messages refused: wrong run, malformed, unknown sender
@@ -178,6 +182,10 @@ class Stats(Checkpointed):
     """the time, the run's step and the number of living workers, whenever that number changed"""
     groups: int = 1  # the most that a fixed graph has fallen into during training
     cut_off_steps: int = 0  # own steps without a living neighbour, while other workers lived
+    prompt_steps: int = 0  # steps whose exchanges were complete before the next began
+    waiting_s: float = 0.0  # for such exchanges
+    stepping_s: float = 0.0  # of the steps after which it might have waited
+    exchange_share: float = 0.0  # the expected wait for the nearest peer, as a share of a step
     skipped: Counter[str] = field(default_factory=Counter)  # reason → contacts that were skipped
 
     def as_dict(self) -> dict[str, Any]:

@@ -21,6 +21,12 @@ class Costs(NamedTuple):
     receive_s: float = 1.5e-9
     """to apply a dense update of a peer"""
 
+    def one_bit_s(self, is_dense: bool, peers: int) -> float:
+        """Return the time to send one bit, and to receive one from so many `peers`."""
+        if is_dense:
+            return self.send_s + peers * self.receive_s
+        return self.scan_s + (1 + peers) * self.sparse_s / 6  # a sent value takes six bits
+
 
 class RunLoop(Protocol):
     """Runs a loop of `kernels` over so many `groups`, and adds up what its parts return."""

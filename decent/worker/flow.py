@@ -59,6 +59,7 @@ class RoundTrip:
     deviation_s: float = 0.0
     least_s: float = math.inf
     repeats: int = 0  # chunks that were sent again since the last reply
+    chunk_s: float = 0.0  # how long recent chunks have taken, or have been overdue
 
     def measure(self, sample_s: float) -> None:
         """Add one measurement."""
@@ -208,6 +209,7 @@ class ChunkStream:
         now_s = self.context.now_s
         for chunk in [chunk for chunk, due_s in self._chunks_to_resend() if due_s <= now_s]:
             flight = self.in_flight[chunk]
+            self.round_trip.chunk_s = max(self.round_trip.chunk_s, now_s - flight.sent_s)
             if not self._is_lost(flight):  # else its probe has counted
                 self.round_trip.repeats += 1
                 flight.timeout_s = self.round_trip.next_timeout_s(
@@ -217,6 +219,7 @@ class ChunkStream:
             if self.to is None or not self.context.limits.probes or self._is_lost(flight):
                 flight.sent_s = now_s
                 flight.is_probed = False
+                self.context.stats.repeated += 1
                 yield chunk
             else:
                 flight.is_probed = True
@@ -244,6 +247,7 @@ class ChunkStream:
             limits = self.context.limits
             took_s = self.context.now_s - asked_s
             self.round_trip.measure(took_s)
+            self.round_trip.chunk_s = max(took_s, self.round_trip.mean_s or 0.0)
             deviation_s = self.round_trip.deviation_s
             self.window.on_round_trip(flight.position, flight.full, took_s, deviation_s, limits)
             self.answered += 1

@@ -20,6 +20,11 @@ class ModelCopyLag:
         """The minimum number of steps between two copies of a parameter from the training model."""
         return 1
 
+    @property
+    def pause_s(self) -> float:
+        """The time that a wait for the peers costs training, apart from the wait itself."""
+        return 0.0
+
     def steps_in(self, chunks: range, done: int) -> int:
         """Return how many of `done` training steps are in the communicator's copy of `chunks`."""
         return done

@@ -159,7 +159,6 @@ class Parcels:
         for peer, stream in self._outgoing.items():
             if context.bucket.open:
                 for chunk in stream.overdue_chunks():
-                    context.stats.repeated += 1
                     self._send_chunk(peer, chunk)
         while context.bucket.open:
             waiting = [peer for peer, stream in self._outgoing.items() if stream.open]

@@ -42,6 +42,7 @@ from decent.worker.peers.peer import Peer, Peers
 from decent.worker.progress import ProgressTracker
 from decent.worker.setup import Driver, RunSettings
 from decent.worker.slots import Array, Slots
+from decent.worker.step_wait import StepWait
 from decent.worker.wire import messages as m
 
 USES_STATE = m.ChunkRequest, m.Reply, m.Decline, m.Mix, m.Show, m.Shown, m.Rounded
@@ -114,6 +115,7 @@ class Worker:
         }
         self.peers = Peers({peer: Peer(peer, 0.0) for peer in rates if me == founder}, members)
         self.run_progress = ProgressTracker(clock, self.peers, settings.steps)
+        self.wait = StepWait(context, self.peers, self.run_progress)
         mixer = ChunkMixer(context, slots, meter, codec)
         self.method = make_method(
             WorkerParts(
@@ -126,6 +128,7 @@ class Worker:
                 mixer,
                 self.peers,
                 self.run_progress,
+                self.wait,
                 self._continue_at,
             )
         )
@@ -281,6 +284,7 @@ class Worker:
             self.deferred.poll(now_s, step_ended=True)
             self.context.trace("gradient", steps=steps)
             self.context.instrument.on_steps(steps)
+            self.wait.on_step()
         self.poll(now_s)
 
     def poll(self, now_s: float) -> None:
@@ -298,6 +302,7 @@ class Worker:
         self.parcels.poll()
         self.departure.poll()
         self.reductions.poll(bool(self.exchanges.open))
+        self.wait.poll()
 
     def wake_s(self) -> float:
         """Return the time when `poll` has to be called next, if no other event comes before."""
@@ -311,11 +316,12 @@ class Worker:
             self.parcels.next_s(),
             self.departure.next_s(),
             self.membership.next_s(),
+            self.wait.next_s(),
         )
 
     def wake_step(self) -> float:
         """Return the local step after which `poll` has something to do."""
-        if self.deferred.waiting or self.meetings.is_awaited:
+        if self.deferred.waiting or self.meetings.is_awaited or self.wait.share:
             return self.context.clock.steps + 1
         return self.next_use
 
@@ -379,6 +385,7 @@ class Worker:
         if peer is not None and not self.membership.is_stale(peer, packet.message):
             self._dispatch(peer, packet)
             self.momentum.adapt_to_rate(self.context.time)
+            self.wait.poll()
 
     def _dispatch(self, peer: Peer, packet: m.Packet) -> None:
         message = packet.message
@@ -390,6 +397,9 @@ class Worker:
             assert packet.payload is not None
             if self.run_progress.training.part is not None:  # only an unchanged script takes them
                 self.memos.receive(message, packet.payload.tobytes())
+        elif isinstance(message, m.Stepped):
+            self.wait.hear(message)
+            self.method.poll()
         elif isinstance(message, m.Gone):
             self.membership.on_end(peer.id, message.reason)
         else:

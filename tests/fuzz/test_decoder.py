@@ -27,6 +27,7 @@ PACKETS = [
     Packet(m.Refuse(1, -1, 7, "no, for a reason")),
     Packet(m.Beat(1, 0, 7)),
     Packet(m.Beat(1, 0, 7, news=m.News(m.Need.EDGE, 2, 3, True, None, (m.Member(2, 5, 1),)))),
+    Packet(m.Stepped(1, 0, 7, 12)),
     Packet(m.Probe(1, 0, 7, 1.5, False)),
     Packet(m.Rounded(1, 0, 7, 4, 1.5, 300), VALUES.view(np.uint8)),
     Packet(m.Gone(1, 0, 7, "its training process died")),

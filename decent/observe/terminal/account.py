@@ -7,13 +7,17 @@ from collections.abc import Iterator, Sequence
 
 from rich.filesize import decimal
 
-from decent.files.records import Account, Summary, WorkerResult
+from decent.files.records import Account, Summary, Waits, WorkerResult
 from decent.observe.formatting import format_count
 
 MUCH_LEFT_OUT = 0.03
 """A larger share of the samples is worth a warning."""
 NOTABLE = 0.05
 """the share of the time, or of the steps, from which waiting or being cut off is named"""
+MOST_MEANS = 0.85
+"""A smaller share of the scheduled means is worth a warning. The merge may replace the last."""
+BLOCKING: dict[str | None, str] = {"local-sgd": "local_sgd", "diloco": "diloco"}
+"""the round-based form of an averaging"""
 
 
 def account_for(results: Sequence[WorkerResult]) -> Account:
@@ -26,13 +30,46 @@ def account_for(results: Sequence[WorkerResult]) -> Account:
     counted = [each["samples_left_out"] for each in results if "samples_left_out" in each]
     histories = [each["members"] for each in stats.values() if each.get("members")]
     cut_off = {str(me): each.get("cut_off_steps", 0) for me, each in stats.items()}
-    return {
+    account: Account = {
         "samples_left_out": min(counted, key=lambda each: each["first_step"], default=None),
         "slowed_by": {k: round(share, 3) for k, share in waited.items() if share >= NOTABLE},
         "cut_off_steps": {worker: steps for worker, steps in cut_off.items() if steps},
         "groups": max((each.get("groups", 1) for each in stats.values()), default=1),
         "members": min(histories, key=lambda each: each[0][1], default=[]),
     }
+    if waits := _summarise_waits(results):
+        account["waits"] = waits
+    if due := max((each.get("means_due") or 0 for each in stats.values()), default=0):
+        account["means"] = max(each.get("means") or 0 for each in stats.values()), due
+    return account
+
+
+def _summarise_waits(results: Sequence[WorkerResult]) -> Waits | None:
+    results = [each for each in results if (each.get("stats") or {}).get("exchange_share")]
+    if not results:
+        return None
+
+    def total(name: str) -> float:
+        return float(sum(each["stats"][name] for each in results))
+
+    steps = sum(each.get("own_steps") or each.get("steps") or 1 for each in results)
+    return {
+        "steps": round(min(1.0, total("prompt_steps") / steps), 3),
+        "time": round(total("waiting_s") / total("stepping_s"), 3),
+        "expected": round(total("exchange_share") / len(results), 3),
+    }
+
+
+def _describe_waits(waits: Waits) -> str:
+    if waits["steps"]:
+        return (
+            f"{100 * waits['steps']:.0f} % of the steps waited for their exchanges, which added "
+            f"{100 * waits['time']:.0f} % to their time (exchange.wait)"
+        )
+    return (
+        f"steps did not wait for their exchanges, which take at least "
+        f"{100 * waits['expected']:.0f} % of a step (exchange.wait)"
+    )
 
 
 def warn_of_losses(account: Account, steps: int, averaging: str | None) -> Iterator[str]:
@@ -43,6 +80,12 @@ def warn_of_losses(account: Account, steps: int, averaging: str | None) -> Itera
         yield (
             f"{100 * counted['share']:.2g} % of the samples were left out, because the workers "
             "that had them were lost, fell behind or lacked memory. Train that much longer"
+        )
+    done, due = account.get("means", (0, 0))
+    if averaging in BLOCKING and 0 < done < MOST_MEANS * due - 1:
+        yield (
+            f"only {done} of {due} means were completed, because steps do not wait for them. For "
+            f"the published method, which waits, use a task with --set method={BLOCKING[averaging]}"
         )
     if account["groups"] > 1:
         yield (
@@ -80,4 +123,9 @@ def describe_account(summary: Summary) -> str:
             f"on average, a worker made {format_count(round(sum(ends) / len(ends)), 'exchange')} "
             f"and sent {decimal(round(sent / len(ends)))}"
         )
+    if "waits" in account:
+        lines.append(_describe_waits(account["waits"]))
+    if "means" in account and summary["averaging"] in BLOCKING:
+        done, due = account["means"]
+        lines.append(f"means before the merge: {done} completed, {due} scheduled")
     return "\n".join(lines)

@@ -28,6 +28,8 @@ class StepOverlap:
     def __init__(self, parameter: Tensor, is_alone: bool) -> None:
         self.is_on = is_alone
         """whether steps overlap"""
+        self.saved_s = 0.0
+        """by that in a step, at most"""
         self._zero = parameter.detach().new_zeros(())
         self._is_possible = parameter.is_cpu or has_streams(parameter.device)
         self._is_alone = is_alone
@@ -75,6 +77,7 @@ class StepOverlap:
         now_s = time.perf_counter()
         overlap_s = min(start_s - began_s, now_s - start_s)  # of the host's work and the device's
         is_costly = overlap_s > max(SHORTEST_S, COSTLY * (now_s - began_s))
+        self.saved_s = overlap_s
         self._costly_waits = self._costly_waits + 1 if is_costly else 0
         self._losses.read(value)  # so that a later read does not return an old loss
         return number

@@ -369,7 +369,12 @@ class ScriptTraining:
             timed = cuts[0].share if share == 1 else 0.0  # other steps have left out batches
             share = cuts[0].share
         takes_turns = self.split_mode is SplitMode.ACCUMULATION  # so sizes change in every step
+        session = self.gossip.peer_session
+        if session and session.waits_for_peers:
+            self._overlap.on_peer_wait()
         number, is_own = self._overlap.end_step(loss, timed, self._stepped_s, takes_turns)
+        if session and not takes_turns:
+            session.overlap_s = self._overlap.saved_s
         now_s = time.perf_counter()
         took_s = now_s - self._stepped_s
         is_usual = all(each.is_usual for each in cuts)

@@ -218,6 +218,8 @@ class Communicator:
         self.worker.poll(now_s)
         self._drift.poll()
         self._flush()
+        self.shared.wait_us = 1e6 * self.worker.wait.limit_s
+        self.shared.mixed_step = self.worker.wait.mixed_step
         self._report_to_training(now_s)
         self.shared.wake_step = min(self.worker.wake_step(), self._drift.at)
         self.shared.cut_step = self.worker.checkpoint_step

@@ -57,6 +57,10 @@ class ParameterCopyRequests(ModelCopyLag):
     def interval(self) -> int:
         return max(1, self._shared.copy_delay)
 
+    @property
+    def pause_s(self) -> float:
+        return 1e-6 * self._shared.pause_us
+
     def steps_in(self, chunks: range, done: int) -> int:
         copied = int(self._shared.copied[chunks.start : chunks.stop].min())
         return done if copied == NEVER else copied

@@ -80,6 +80,12 @@ class SharedState:
     """see `Worker.synchronised_step`; written by the communicator"""
     cpu_ms = SharedInteger(11)
     """the processor time that the communicator has used; written by it"""
+    wait_us = SharedInteger(12)
+    """how long the next step may wait for its exchanges; written by the communicator"""
+    mixed_step = SharedInteger(13)
+    """the latest step whose exchanges were complete in that time; written by the communicator"""
+    pause_us = SharedInteger(14)
+    """see `ModelCopyLag.pause_s`; written by training"""
 
     def __init__(
         self,
@@ -104,8 +110,8 @@ class SharedState:
             memory = mmap.mmap(-1, size)
         else:
             memory = shared_memory.map_descriptor(self.fd, size)
-        self.integers = np.frombuffer(memory, np.int64, 12)
-        self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=96)
+        self.integers = np.frombuffer(memory, np.int64, 15)
+        self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=120)
         self._lr_factor = np.frombuffer(memory, np.float64, 1, offset=1016)
         self._lead = np.frombuffer(memory, np.float64, 1, offset=1008)
         self.residual = np.frombuffer(memory, np.float64, slots, offset=1024)

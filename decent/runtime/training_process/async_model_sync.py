@@ -167,6 +167,17 @@ class AsyncModelSync(ModelSync):
             self._copies.wait()
         self._reset_buckets(vector)
 
+    def hand_over_step(self) -> float:
+        self._ordered[0].new_zeros(()).item()  # waits for the step, whose time is not ours
+        start_s = time.perf_counter()
+        super().hand_over_step()
+        self._shared.copy_delay = 0
+        return time.perf_counter() - start_s
+
+    @property
+    def can_hand_over(self) -> bool:
+        return super().can_hand_over and not is_capturing_cuda_graph()
+
     def set_aside(self) -> None:
         self._wait_for_buckets()  # the thread needs the earlier values
         super().set_aside()

@@ -286,6 +286,22 @@ class ModelSync:
             with self.changing_model():
                 self._sync()
 
+    def hand_over_step(self) -> float:
+        """Synchronise completely, in place of `step`. Return the time that this adds."""
+        self._check_process()
+        self._corrected = False
+        self._in_turn = False
+        next_s = self._next_s
+        with self.changing_model():
+            self._sync()
+        self._next_s = next_s
+        self._shared.copied[:] = self._shared.steps + 1  # that step is counted later
+        return 0.0
+
+    @property
+    def can_hand_over(self) -> bool:
+        return not (self._closed or self._follows or self._every_step)
+
     def pause(self) -> None:
         """Hand all changes of the model to the vector, and leave `base` to the communicator.
 

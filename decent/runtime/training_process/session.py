@@ -10,6 +10,7 @@ from __future__ import annotations
 import copy
 import math
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -284,6 +285,10 @@ class PeerSession(Session):
         self._is_finishing = False
         self._training = m.Training()
         self._meanwhile = meanwhile
+        self.overlap_s = 0.0
+        """the time in each step that the host and a GPU work in parallel, unless it waits"""
+        self._copying_s = deque[float](maxlen=3)
+        """what the latest waits for peers have cost in copies of the model"""
         self._has_asked = False
         """whether an answer about the neighbours is under way"""
         self._has_common_model = False
@@ -448,14 +453,43 @@ class PeerSession(Session):
 
     def step(self, thorough: bool) -> None:
         self.restore_own_changes()
-        self._model_sync.step(thorough)
-        self._hooks.count_step()
-        if self._shared.count_step(self._now_s()):
-            self._communicator.wake()
+        if self.waits_for_peers:
+            self._step_with_peers(thorough)
+        else:
+            self._model_sync.step(thorough)
+            self._count_step()
         if not self._world.is_attached:  # whose workers keep together by `worker.parts`
             self._wait_for_communicator()
         if thorough:
             self._communicator.check()
+
+    def _count_step(self) -> None:
+        self._hooks.count_step()
+        self._shared.pause_us = 1e6 * (min(self._copying_s, default=0.0) + self.overlap_s)
+        if self._shared.count_step(self._now_s()):
+            self._communicator.wake()
+
+    @property
+    def waits_for_peers(self) -> bool:
+        """Whether the running step is to wait for its exchanges (see `worker.step_wait`)."""
+        return self._shared.wait_us > 0 and self._model_sync.can_hand_over
+
+    def _step_with_peers(self, thorough: bool) -> None:
+        """End a step, and give the model the result of its exchanges if that comes in time."""
+        shared = self._shared
+        if thorough:
+            self._model_sync.check()
+        copying_s = self._model_sync.hand_over_step()
+        start_s = time.perf_counter()
+        self._count_step()
+        while shared.mixed_step != shared.steps:
+            if time.perf_counter() > start_s + 1e-6 * shared.wait_us:  # 0 if nobody is awaited
+                break
+            time.sleep(POLL_S)
+        start_s = time.perf_counter()
+        if shared.mixed_step == shared.steps:
+            self._copy_to_model()
+        self._copying_s.append(copying_s + time.perf_counter() - start_s)
 
     def _wait_for_communicator(self) -> None:
         """Keep very short steps from outrunning a communicator that waits for a core."""
@@ -845,6 +879,8 @@ def communicator_spec(
         first_step=world.first_step,
         checkpoint_every=runtime.checkpoint_every if world.phase == 1 else 0,
     )
+    wait = 0.0 if runtime.record or world.ranks > 1 else method.config.wait
+    settings = replace(settings, limits=replace(settings.limits, wait=wait))
     if world.is_attached and not has_spare_cores(world, trains_on_cpu):
         least = LEAST_EFFORT * torch.get_num_threads() if trains_on_cpu else SPARING
         limits = replace(settings.limits, effort=SPARING, least_effort=least)

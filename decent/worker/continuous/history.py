@@ -65,6 +65,8 @@ class UpdatesFromWorker:
     asked_until: int = 0  # the last one that was asked for
     overdue_until: int = 0  # the last one that is known to be overdue
     attempts: int = 0  # requests since the last progress
+    source: int | None = None  # the peer that was asked last
+    probed_s: float | None = None  # when a probe has followed the missing ones
     apart_until: int = 0  # the last one that it has made while both trained apart
 
     @property
@@ -132,6 +134,7 @@ class UpdateHistory:
         origin.early.pop(origin.count, None)
         origin.ask_at_s = math.inf
         origin.attempts = 0
+        origin.probed_s = None
         self._keep_for_retransmission(entry)
 
     def updates_between(self, worker: int, first: int, last: int) -> Iterator[StoredUpdate]:

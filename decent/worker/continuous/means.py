@@ -11,7 +11,7 @@
 So Σ w_i·x_i does not change, and what is not sent stays in the parameters. (`step_size` may
 multiply w_i by a gain, `held` delays the change of x_i, and `drift` may keep d_i apart from the
 parameters.) Sums do not depend on their order (see `common`), so the workers need not agree on
-rounds or on who is alive, and none waits for the update of another.
+rounds or on who is alive. They wait for each other only briefly, if at all (`step_wait`).
 
 In a large run, updates take a second hop through collectors (see `blocks`).
 
@@ -45,6 +45,7 @@ from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.peers.peer import Peer
 from decent.worker.progress import ProgressTracker
 from decent.worker.slots import Array, Slots
+from decent.worker.step_wait import StepWait
 from decent.worker.wire import messages as m
 
 STATUS_S = 0.05
@@ -65,16 +66,18 @@ class ContinuousMeans:
         slots: Slots,
         peers: Mapping[int, Peer],
         progress: ProgressTracker,
+        wait: StepWait,
         on_joined: Callable[[int], None],
         lr_power: float = 0.0,
         generation: int = 0,
     ) -> None:
         self.context = context
         self.replica = Replica(context, slots, peers, lr_power)
-        self.sender = Sender(self.replica, progress)
+        self.sender = Sender(self.replica, progress, wait)
         self.recovery = Recovery(self.replica, self._on_model_downloaded)
         self._on_joined = on_joined
         self._progress = progress
+        self._wait = wait
         self._generation = generation
         self._begins = True  # with its own parameters as the common model
         self._expects_restored = False
@@ -271,6 +274,8 @@ class ContinuousMeans:
         if status.receipt is not None:
             is_damped = self.context.stats.dense_rounds > 0
             other.link.on_receipt(status.receipt, other.round_trip_s, is_damped)
+            nbytes = status.receipt.timing.rate * status.receipt.timing.planned_s
+            self._wait.on_transfer(status.src, nbytes, status.receipt.delay_s)
         if status.dropped > (before.dropped if before else 0):
             self.context.count_outlier_update(status.src, left_out=True)
         history = self.replica.history

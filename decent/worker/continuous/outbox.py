@@ -34,6 +34,8 @@ class Outbox:
         """when the links will have carried the latest message"""
         self.sent_s: dict[tuple[int, int], float] = {}
         """when the updates that peers may lack were sent, by root and number"""
+        self.is_paced = True
+        """if not, a round's updates leave at once, and only its first measures the links"""
         self._replica = replica
         self._context = replica.context
 
@@ -109,7 +111,9 @@ class Outbox:
         context = self._context
         content, payload = entry
         planned_s = min(m.LONGEST_S, payload.nbytes / rate)
-        timing = m.Timing(context.now_s, planned_s, rate)
+        timing = None
+        if self.is_paced or not content.piece:
+            timing = m.Timing(context.now_s, planned_s, rate)
         receivers = self._replica.live_peers
         for other in receivers:
             context.send(other.peer.id, m.Update, payload, content=content, timing=timing)
@@ -119,5 +123,6 @@ class Outbox:
             del self.sent_s[next(iter(self.sent_s))]
 
     def _reserve_uplink_time(self, nbytes: int, planned_s: float) -> None:
-        self.free_s = max(self.free_s, self._context.now_s - planned_s / 4) + planned_s
+        if self.is_paced:
+            self.free_s = max(self.free_s, self._context.now_s - planned_s / 4) + planned_s
         self._context.stats.models_sent += nbytes / self._replica.slots.array[0].nbytes

@@ -123,10 +123,14 @@ class Recovery:
             return
         wait_s = self._retry_timeout_s(worker) * 2 ** min(origin.attempts // 3, 8)
         origin.ask_at_s = self._context.now_s + min(wait_s, self._context.limits.retry_most_s)
+        if self._may_be_queued(worker, origin):
+            return
         able = [each for each in ahead if each.forgotten[worker] <= origin.count]
         if able:
             able.sort(key=lambda each: each.src != worker)
             source = able[origin.attempts % len(able)]
+            origin.source = source.src
+            origin.probed_s = None
             if origin.count >= origin.overdue_until:
                 origin.overdue_until = min(origin.early, default=source.counts[worker] + 1) - 1
             origin.asked_until = min(origin.count + BATCH, origin.overdue_until)
@@ -142,6 +146,24 @@ class Recovery:
         elif origin.attempts:  # the first time, a peer that has them may not have said so yet
             self._cut_off_from.update(each.src for each in ahead)
         origin.attempts += 1
+
+    def _may_be_queued(self, worker: int, origin: UpdatesFromWorker) -> bool:
+        """Return whether the next update of `worker` may still come, and then probe its link."""
+        context = self._context
+        is_asked_for = origin.count < origin.asked_until
+        if not is_asked_for and (origin.early or origin.count < origin.overdue_until):
+            return False
+        sender = origin.source if is_asked_for and origin.source is not None else worker
+        other = self._replica.others.get(sender)
+        if not context.limits.probes or other is None or other.peer.state != "alive":
+            return False
+        if origin.probed_s is None:
+            origin.probed_s = context.now_s
+        if context.probed_s.get(sender, -math.inf) >= origin.probed_s:
+            return False
+        context.send(sender, m.Probe, asked_s=context.now_s, answer=False)
+        origin.ask_at_s = context.now_s + context.limits.retry_least_s + other.round_trip_s
+        return True
 
     def on_missing(self, missing: m.Missing) -> None:
         """Send a peer the updates that it asks for."""

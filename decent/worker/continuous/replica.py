@@ -46,7 +46,7 @@ class PeerState:
     @property
     def round_trip_s(self) -> float:
         """The round trip of a small message."""
-        return min(self.peer.pulse.least_s, self.peer.round_trip.least_s, 1.0)
+        return self.peer.least_round_trip_s
 
 
 class Replica:

@@ -31,6 +31,7 @@ from decent.worker.deferred import Action
 from decent.worker.means.screening import BEHIND, LAG
 from decent.worker.progress import ProgressTracker
 from decent.worker.slots import Array
+from decent.worker.step_wait import StepWait
 from decent.worker.wire import messages as m
 
 GRACE_S = 0.5
@@ -86,7 +87,7 @@ class FlushRequest:
 class Sender:
     """Selects, encodes and paces the updates that one worker sends."""
 
-    def __init__(self, replica: Replica, progress: ProgressTracker) -> None:
+    def __init__(self, replica: Replica, progress: ProgressTracker, wait: StepWait) -> None:
         self.weight = 1.0
         self.round_s = 0.0
         """the planned duration of the latest round"""
@@ -103,6 +104,7 @@ class Sender:
         self._replica = replica
         self._context = replica.context
         self._progress = progress
+        self._wait = wait
         self._has_straggled = False  # so its difference has the changes of many steps
         self._has_script_written = False  # to the parameters, apart from optimizer steps
         self._round: SendRound | None = None
@@ -147,6 +149,20 @@ class Sender:
         self._flush = FlushRequest(self._progress.step, self._context.now_s + within_s, overtime_s)
         if self._replica.screen.holds:
             self._context.deferred.run("judge", self.recheck_held_changes, self._context.now_s)
+
+    def hurry(self) -> None:
+        """Send the latest step at once and at full speed, because workers wait for it."""
+        self.next_step = self._context.clock.steps
+        self._outbox.is_paced = False
+        self._outbox.free_s = -math.inf
+
+    @property
+    def is_hurrying(self) -> bool:
+        return not self._outbox.is_paced
+
+    @property
+    def _hurried_bits(self) -> int:
+        return 2 if self._wait.has_spare_time else 1
 
     def drop_rest(self) -> None:
         """Give up the unsent changes, and what was proposed to this worker."""
@@ -416,7 +432,8 @@ class Sender:
             return None
         replica = self._replica
         rate = self._budget.bytes_per_second(round.seconds)
-        if dense.payload_bytes(replica.slots.values, 1) > 2 * rate * round.seconds:
+        is_too_large = dense.payload_bytes(replica.slots.values, 1) > 2 * rate * round.seconds
+        if is_too_large and not self.is_hurrying:
             return None  # the link has become much slower during this round
         unit = UNIT / weight
         run = self._context.run_loop
@@ -434,7 +451,8 @@ class Sender:
             self._outbox.send_dense(round.piece, vector, weight, rate)
             done = replica.common.spans[round.piece].stop / replica.slots.values
             affordable_s = round.began_s + done * self._budget.dense_round_s
-            self._outbox.free_s = max(self._outbox.free_s, affordable_s)
+            if not self.is_hurrying:
+                self._outbox.free_s = max(self._outbox.free_s, affordable_s)
 
         return send
 
@@ -449,6 +467,8 @@ class Sender:
         return partial(self._outbox.send_update, round.piece, encoded, weight, rate)
 
     def _broadcast_fraction(self, rate: float, round_s: float, size: int) -> float:
+        if self.is_hurrying:
+            return sparse.density_for_bits(self._hurried_bits)
         if self._sum_due_s < math.inf:  # the sums need the other half
             rate /= 2
         return self._budget.broadcast_density(rate, round_s, size)
@@ -563,7 +583,7 @@ class Sender:
         step_s = context.clock.step_s or least_s
         # The time of a step is wrong for a while after a worker has jumped to the others' step.
         steps = max(math.ceil(least_s / step_s), context.handover.interval)
-        steps = min(steps, 2 * self._planned_steps)
+        steps = 1 if self.is_hurrying else min(steps, 2 * self._planned_steps)
         self._planned_steps = steps
         seconds = max(least_s, steps * step_s)
         if self._was_timed:  # one step that has included an evaluation says little about the next
@@ -580,6 +600,9 @@ class Sender:
         seconds = self.round_s
         if self._is_flushing and not self.ending:  # no longer than the processor needs for it
             seconds = min(seconds, max(least_s, self._budget.sparse_model_s))
+        if self.is_hurrying:
+            bits = self._hurried_bits if self._replica.has_dense_code else 0
+            return SendRound(context.clock.steps, seconds, context.now_s, length, [], bits)
         collectors = self._choose_collectors(seconds)
         round = SendRound(context.clock.steps, seconds, context.now_s, length, collectors)
         if not collectors:
@@ -612,6 +635,11 @@ class Sender:
         context = self._context
         stats = context.stats
         self._round = None
+        if self.is_hurrying and round.steps == context.clock.steps:
+            self._outbox.is_paced = True
+            self._wait.tell()
+            if 2 * len(self._wait.awaited) >= len(self._replica.live_peers):
+                self._replica.give_up_held()  # their updates take its place during the wait
         is_all_sent = round.left <= ROUNDING**2 * round.norm or not self.weight
         if not self._has_dropped_rest:
             stats.sent_squared += max(0.0, round.found - round.left)

@@ -82,9 +82,9 @@ class EdgeModel:
         self._context = context
         self._slots = slots
         is_large = slots.values >= context.limits.dense_from
-        self._has_dense_code = is_large and slots.array.dtype == np.float32
+        self.has_dense_code = is_large and slots.array.dtype == np.float32
         pieces = max(1, min(PIECES, slots.values // context.limits.gossip_piece))
-        self.z = CommonModel(slots, context.run_loop if self._has_dense_code else None, pieces)
+        self.z = CommonModel(slots, context.run_loop if self.has_dense_code else None, pieces)
         self.generation = 0
         self.pieces = [Piece() for _ in self.z.spans]
 
@@ -123,7 +123,7 @@ class EdgeModel:
         state = self.pieces[piece]
         if (
             state.distance is not None
-            and self._has_dense_code
+            and self.has_dense_code
             and self._context.limits.settles_in_turns
         ):
             largest = np.maximum.reduceat(
@@ -147,7 +147,7 @@ class EdgeModel:
         return Half(m.Terms(layers, weight, mixes, self.checksum(piece)), payload, vector)
 
     def _compress(self, changes: Changes, bits: int) -> tuple[m.Layers | int, Array, Vector]:
-        if self._has_dense_code:
+        if self.has_dense_code:
             encoded = dense.encode_if_suited(changes, bits, RESOLUTION, self._context.run_loop)
             if encoded is not None:
                 vector, _ = encoded
@@ -169,7 +169,7 @@ class EdgeModel:
             return Half(terms, payload, sparse.decode(terms.layers, payload, size))
         if not terms.layers:
             return Half(terms, payload, _no_change())
-        if not self._has_dense_code:
+        if not self.has_dense_code:
             raise ProtocolError("malformed exchange: this model has no dense code")
         return Half(terms, payload, dense.decode(terms.layers, payload, size))
 

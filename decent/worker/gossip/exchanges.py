@@ -8,6 +8,9 @@ sends its half again until it has the peer's, and keeps it for one more exchange
 Contacts are skipped while the edge is busy, except for one, and it has at most one round for each
 step. The pieces in flight are limited by the link's delay (`flow`), and by the time that both
 processors may spend. So each edge runs at the rate of its schedule, or at what it can carry.
+
+An edge whose ends wait for each other (`step_wait`) has its round as soon as both have made a step.
+All such edges are then busy at once, so they take each piece in turn, which mixes twice as well.
 """
 
 from __future__ import annotations
@@ -21,18 +24,17 @@ from typing import Any
 from decent.errors import ProtocolError
 from decent.worker.context import Context
 from decent.worker.continuous.common import UNIT
-from decent.worker.continuous.dense import DenseVector
+from decent.worker.continuous.dense import DenseVector, payload_bytes
 from decent.worker.flow import ChunkStream, SendWindow
 from decent.worker.gossip.edge import EdgeModel, Half, Vector
 from decent.worker.pairs.mixing import ChunkMixer
 from decent.worker.peers.peer import Peer, Peers
 from decent.worker.slots import Array
+from decent.worker.step_wait import MESSAGE_S, StepWait
 from decent.worker.wire import messages as m
 
 MOST_OPEN = 2
 """exchanges of one piece that a worker may have open. More would overshoot"""
-MESSAGE_S = 3e-4
-"""the processor's time for the messages of an exchange, whatever their size"""
 
 
 @dataclass
@@ -49,6 +51,7 @@ class Edge:
     free_s: float = -math.inf  # when the peer's processor has time again
     delay_s: float | None = None  # of the peer's latest half, plus the offset between the clocks
     late: set[int] = field(default_factory=set)  # open pieces that were sent again
+    postponed: dict[int, m.Packet] = field(default_factory=dict)  # halves of the peer, by piece
 
     @property
     def is_idle(self) -> bool:
@@ -67,6 +70,7 @@ class EdgeGossip:
         context: Context,
         mixing: ChunkMixer,
         peers: Peers,
+        wait: StepWait,
         weight: Callable[[], float],
         is_paused: Callable[[], bool],
         while_mixing: Callable[[], AbstractContextManager[None]] = nullcontext,
@@ -81,6 +85,7 @@ class EdgeGossip:
         for peer in peers.values():
             self._new_edge(peer)
         self._while_mixing = while_mixing
+        self._wait = wait
         self._weight = weight
         self._is_paused = is_paused
         self._free_s = -math.inf  # when this worker's processor has time again
@@ -168,7 +173,10 @@ class EdgeGossip:
         if not edge.is_idle or edge.peer.state != "alive":
             return
         is_new = self.context.clock.steps > edge.round_step or self.context.is_leaving
-        if (edge.is_wanted and is_new) or (edge.model.generation and not edge.model.is_settled):
+        is_wanted = edge.is_wanted
+        if edge.peer.id in self._wait.awaited and not self.context.is_leaving:
+            is_wanted = self._wait.has_told(edge.peer.id)
+        if (is_wanted and is_new) or (edge.model.generation and not edge.model.is_settled):
             self._join_round(edge, edge.round + 1)
 
     def _join_round(self, edge: Edge, round: int) -> None:
@@ -190,7 +198,6 @@ class EdgeGossip:
         for edge in self.edges.values():
             if edge.stream.in_flight and edge.peer.state != "dead":
                 for piece in edge.stream.overdue_chunks():
-                    context.stats.repeated += 1
                     edge.late.add(piece)
                     self._send(edge, piece, edge.model.pieces[piece].number, asks=True)
         if self._is_paused():
@@ -229,16 +236,18 @@ class EdgeGossip:
         """Return the piece that `edge` can exchange next, if its window has room."""
         if not (self._has_queue(edge) and edge.stream.open) or edge.peer.state != "alive":
             return None
-        for piece in edge.stream.queue:
-            others = (
-                piece in each.stream.in_flight
-                and piece not in each.late
-                and each.peer.state == "alive"
-                for each in self._turns
-            )
-            if sum(others) < MOST_OPEN:
-                return piece
-        return None
+        most = 1 if edge.peer.id in self._wait.awaited else MOST_OPEN
+        return next((k for k in edge.stream.queue if len(self._open_with(k)) < most), None)
+
+    def _open_with(self, piece: int) -> list[int]:
+        """Return the peers from which an answer for `piece` is to come soon."""
+        return [
+            peer
+            for peer, edge in self.edges.items()
+            if piece in edge.stream.in_flight
+            and piece not in edge.late
+            and edge.peer.state == "alive"
+        ]
 
     def _open_next_exchange(self) -> None:
         for edge in self._turns:
@@ -251,6 +260,29 @@ class EdgeGossip:
             self._turns = [*(each for each in self._turns if each is not edge), edge]
             break
         self._waits = False
+
+    # see `PromptExchanges`
+
+    def exchange_times_s(self) -> dict[int, float]:
+        limits = self.context.limits
+        degree = len(self.peers.neighbours)
+        nbytes = degree * payload_bytes(self.slots.values, 1)
+        times_s = {}
+        for peer in self.edges.keys() & self.peers.neighbours:
+            edge = self.edges[peer]
+            value_s = limits.costs.one_bit_s(edge.model.has_dense_code, peers=1)
+            work_s = degree * (value_s * self.slots.values + MESSAGE_S * len(edge.model.pieces))
+            link_s = max(self._wait.transfer_s(peer, nbytes), nbytes / limits.bandwidth)
+            if edge.model.is_settled:
+                times_s[peer] = max(work_s, link_s) + 2 * edge.peer.least_round_trip_s
+        return times_s
+
+    def send_step(self) -> None:
+        self._wait.tell()
+
+    def has_mixed(self, peer: int) -> bool:
+        edge = self.edges.get(peer)
+        return edge is None or (edge.is_idle and edge.round_step == self.context.clock.steps)
 
     # one exchange
 
@@ -274,7 +306,8 @@ class EdgeGossip:
             value_s = costs.scan_s + costs.sparse_s * 2 * half.vector.positions.size / size
             least_s = 0.0
         work_s = max(least_s, (MESSAGE_S + value_s * size) / context.limits.effort)
-        self._free_s = max(self._free_s, context.now_s - work_s) + work_s
+        if edge.peer.id not in self._wait.awaited:  # otherwise training leaves it the processor
+            self._free_s = max(self._free_s, context.now_s - work_s) + work_s
         context.stats.models_sent += half.payload.nbytes / self.slots.array[0].nbytes
         return True
 
@@ -328,6 +361,9 @@ class EdgeGossip:
             return
         if refusal or (message.seq == state.number + 1 and state.sent is not None):
             return  # the peer will repeat it
+        if state.sent is None and self._must_postpone(edge, piece):
+            edge.postponed[piece] = m.Packet(message, payload.copy())
+            return
         theirs = model.decode(piece, message.terms, payload)
         check = state.sent.terms.check if state.sent else model.checksum(piece)
         if message.seq > state.number or message.terms.check != check:
@@ -336,14 +372,27 @@ class EdgeGossip:
         is_answer = state.sent is None
         if is_answer and not self._encode(edge, piece):
             return
-        self._measure_link(edge, message)
+        self._measure_link(edge, message, payload.nbytes)
         if is_answer:
             self._send(edge, piece, state.number, asks=False)
         if state.number >= edge.round:
             self._join_round(edge, state.number + 1)
         self._complete(edge, piece, theirs)
+        for other in () if is_answer else self.edges.values():
+            if piece in other.postponed:
+                self.receive(other.peer, other.postponed.pop(piece))
 
-    def _measure_link(self, edge: Edge, message: m.Mix) -> None:
+    def _must_postpone(self, edge: Edge, piece: int) -> bool:
+        """Return whether to complete another exchange of `piece` before this one is answered.
+
+        Only one with a higher peer comes first, so workers never wait in a circle.
+        """
+        awaited = self._wait.awaited
+        return edge.peer.id in awaited and any(
+            peer > self.context.me and peer in awaited for peer in self._open_with(piece)
+        )
+
+    def _measure_link(self, edge: Edge, message: m.Mix, nbytes: int) -> None:
         """Adjust the window to the delays in both directions, whose sum is the round trip."""
         now_s = self.context.now_s
         edge.delay_s = now_s - message.sent_s
@@ -354,6 +403,7 @@ class EdgeGossip:
         else:
             took_s = min(edge.delay_s + message.delay_s, m.LONGEST_S)
             edge.stream.on_reply(message.chunk, now_s - max(0.0, took_s))
+            self._wait.on_transfer(edge.peer.id, 2 * nbytes, took_s - edge.peer.least_round_trip_s)
 
     def _complete(self, edge: Edge, piece: int, theirs: Half) -> None:
         context = self.context
@@ -374,6 +424,8 @@ class EdgeGossip:
         if edge.is_idle:
             context.stats.completed += 1
             context.count_exchange(edge.peer.id)
+            if edge.peer.id in self._wait.awaited and not self._is_paused():
+                self._begin_round_if_due(edge)
 
     def _show_to_ledger(self, edge: Edge, piece: int, origin: int, vector: Vector) -> None:
         """Record a change of z, so that an audit can compare the two ends."""
@@ -402,6 +454,7 @@ class EdgeGossip:
         edge.round = 0
         edge.delay_s = None
         edge.late.clear()
+        edge.postponed.clear()
 
     def _announce_generation(self, edge: Edge) -> None:
         peer = edge.peer

@@ -170,6 +170,7 @@ class TreeAllReduce:
     first_tree: int = 0  # number of the tree that the first chunk uses, counted in a circle
     encoding: Encoding = field(default_factory=Encoding)  # may be replaced until the first poll
     report: m.Report | None = None  # this too
+    slow_edges: Callable[[], Iterable[m.Pair]] = tuple  # of this worker
     verdict: m.Verdict = field(default_factory=m.Verdict)  # final when the result is
     result: Array | None = None  # set when it is complete; does not change afterwards
     among: tuple[int, ...] = ()  # the workers in the result
@@ -395,7 +396,9 @@ class TreeAllReduce:
         if self.report is not None and self.offered:
             reports.append(self.report)
         below = [edge for each in self._ready.values() for edge in each.slow or ()]
-        slow = tuple(sorted({*below, *self.encoding.slow_edges()})[: m.MAX_REPORTS])
+        slow = tuple(
+            sorted({*below, *self.slow_edges(), *self.encoding.slow_edges()})[: m.MAX_REPORTS]
+        )
         if self.parent is not None:
             sent = screening.largest_change_reports(reports) or UNSET
             self._send(self.parent, m.Ready, reference=reference, reports=sent, slow=slow or UNSET)

@@ -8,7 +8,7 @@ without being neighbours, and which have started a mean before it.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from decent.errors import DeclaredDead, ModelError, NoOtherWorker
@@ -25,6 +25,9 @@ MAX_WEIGHT = 1e200
 """maximum weight of a worker, so that the sum over all workers is finite"""
 MAX_EARLY = 4
 """early messages that are stored, for each worker"""
+SLOWER = 4
+SLOWER_S = 0.02
+"""An edge is slow if round trips take so many times as long as on the fastest, plus this time."""
 
 
 @dataclass(eq=False)
@@ -88,6 +91,7 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
             first_tree=first_tree,
             encoding=encoding or Encoding(),
             report=report,
+            slow_edges=self._slow_edges,
         )
         self[round] = reduction
         self._watch_tree(reduction)
@@ -95,6 +99,16 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
             del self._early[early.src, round]
             self.receive(early, None)
         return reduction
+
+    def _slow_edges(self) -> Iterator[m.Pair]:
+        """Yield the edges on which chunks or small messages take far longer than on another."""
+        me = self.context.me
+        peers = [peer for peer in self.peers.values() if peer.is_connected]
+        chunks_s = {p.id: p.round_trip.chunk_s for p in peers if p.round_trip.chunk_s}
+        messages_s = {p.id: p.least_round_trip_s for p in peers}
+        for times_s in (chunks_s, messages_s) if self.context.limits.finds_slow_edges else ():
+            limit_s = SLOWER * min(times_s.values(), default=0.0) + SLOWER_S
+            yield from ((min(me, k), max(me, k)) for k, each in times_s.items() if each > limit_s)
 
     def _absent_workers(self) -> set[int]:
         """Return the workers that a new all-reduce excludes."""

@@ -22,6 +22,7 @@ from decent.worker.peers.peer import Peer, Peers
 from decent.worker.progress import ProgressTracker
 from decent.worker.setup import RunSettings
 from decent.worker.slots import Array
+from decent.worker.step_wait import StepWait
 from decent.worker.wire import messages as m
 
 
@@ -39,6 +40,7 @@ class WorkerParts:
     mixer: ChunkMixer
     peers: Peers
     progress: ProgressTracker
+    wait: StepWait
     on_model: Callable[..., None]
     """is called with a peer's steps and, unless they are loaded already, its parameters"""
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from decent.dynamics import check_continuous
 from decent.schedule import Continuous
+from decent.worker.continuous.dense import payload_bytes
 from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.means.encoding import Encoding
 from decent.worker.methods.base import Method, WorkerParts
@@ -13,6 +14,7 @@ from decent.worker.pairs.exchanges import Exchanges
 from decent.worker.peers.departure import Departure
 from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array
+from decent.worker.step_wait import MESSAGE_S
 from decent.worker.wire import messages as m
 
 
@@ -29,10 +31,12 @@ class ContinuousMethod(Method):
             parts.mixer.slots,
             parts.peers,
             parts.progress,
+            parts.wait,
             parts.on_model,
             parts.settings.lr_power,
             parts.settings.first_step,
         )
+        parts.wait.exchanges = self
         means.replica.drift.is_wanted = parts.schedule.correct_drift
         exchanges = Exchanges(parts.context, parts.mixer, parts.peers)
         super().__init__(parts, exchanges, means, Encoding())
@@ -71,3 +75,26 @@ class ContinuousMethod(Method):
     def depart(self, departure: Departure, within_s: float) -> None:
         self.means.leave()
         departure.begin(within_s, self.means.received_by)
+
+    # see `PromptExchanges`
+
+    def exchange_times_s(self) -> dict[int, float]:
+        replica = self.means.replica
+        limits = self.context.limits
+        peers = [other.peer for other in replica.live_peers]
+        if not (peers and replica.complete):
+            return {}
+        nbytes = payload_bytes(self.slots.values, 1)
+        work_s = limits.costs.one_bit_s(replica.has_dense_code, len(peers)) * self.slots.values
+        sending_s = max(
+            work_s + MESSAGE_S * len(peers) * len(replica.common.spans),
+            len(peers) * nbytes / limits.bandwidth,
+            *(self.parts.wait.transfer_s(peer.id, nbytes) for peer in peers),
+        )
+        return {peer.id: sending_s + peer.least_round_trip_s / 2 for peer in peers}
+
+    def send_step(self) -> None:
+        self.means.sender.hurry()
+
+    def has_mixed(self, peer: int) -> bool:
+        return not (self.means.sender.is_hurrying or self.context.deferred.waiting)

@@ -27,10 +27,12 @@ class GossipMethod(WholeModels):
             parts.context,
             parts.mixer,
             parts.peers,
+            parts.wait,
             self._checked_weight,
             self._is_resting,
             self._screen.exchanging,
         )
+        parts.wait.exchanges = gossip
         self._encoding = EdgeEncoding(gossip=gossip)
         super().__init__(parts, gossip, self._encoding)
 

@@ -65,6 +65,7 @@ class Exchanges:
         local = self.context.local_peers.sees(peer.id)  # then there is no link to fill
         exchange = Exchange(
             peer=peer.id,
+            to=peer.id,
             queue=deque(chunks),
             context=self.context,
             round_trip=peer.round_trip,
@@ -145,7 +146,6 @@ class Exchanges:
     def _resend_request(self, peer: Peer, exchange: Exchange, chunk: int) -> None:
         if self.open.get(peer.id) is not exchange or chunk not in exchange.in_flight:
             return
-        self.context.stats.repeated += 1
         flight = exchange.in_flight[chunk]
         if flight.sent is None:  # perhaps the peer cannot read the shared memory
             exchange.shared = False

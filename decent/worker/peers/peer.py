@@ -93,6 +93,11 @@ class Peer:
         self.state = "alive"
         self.round_trip.mean_s = None
 
+    @property
+    def least_round_trip_s(self) -> float:
+        """The round trip of a small message."""
+        return min(self.pulse.least_s, self.round_trip.least_s, 1.0)
+
     def stream(self, context: Context, chunks: Iterable[int] = ()) -> ChunkStream:
         """Return a stream of chunks to or from this peer."""
         return ChunkStream(context, self.round_trip, self.window, deque(chunks), to=self.id)

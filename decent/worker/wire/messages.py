@@ -375,6 +375,15 @@ class Probe(Message, frozen=True):
     answer: bool
 
 
+class Stepped(Message, frozen=True):
+    """The sender has made the run's `step`, and offers to wait for it (see `worker.step_wait`).
+
+    None withdraws the offer.
+    """
+
+    step: Count | None
+
+
 class Gone(Message, frozen=True):
     """The sender stops for good, and takes no part in the merge."""
 
@@ -667,7 +676,7 @@ class ContinuousMessage(Message, frozen=True):
 
 
 class Update(ContinuousMessage, frozen=True):
-    """A vector to add to the common model. It has a `timing` unless it is sent again."""
+    """A vector to add to the common model. It has a `timing` if it is to measure the link."""
 
     content: Content
     timing: Timing | None = None

@@ -1,0 +1,55 @@
+"""No method repeats what is only queued, and a merge spares the link between two sites."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from decent.topology import Link
+from decent.worker.wire import messages as m
+
+from .linked import VALUES, LinkedRun
+
+every_method = pytest.mark.parametrize(
+    "method", ["all", "gossip", "local-sgd", "diloco", "once", "pairs"]
+)
+
+
+def repeats(run: LinkedRun) -> int:
+    return len(run.network.packets) - len({each.key for each in run.network.packets})
+
+
+@every_method
+def test_nothing_is_repeated_when_a_shared_link_becomes_slow(method: str) -> None:
+    run = LinkedRun(f"averaging={method}")
+    run.network.bottlenecks = lambda *_: [("shared", VALUES)] if run.cluster.now_s > 8 else []
+    assert repeats(run.run()) == 0
+    assert not any(each.repeated for each in run.stats)
+
+
+@every_method
+def test_what_was_lost_is_repeated_and_counted(method: str) -> None:
+    run = LinkedRun(f"averaging={method}")
+    run.network.loss = 0.05
+    run.run()
+    # A repeated request may bring a repeated answer, or be lost itself.
+    assert 0 < repeats(run) / 2 <= sum(each.repeated for each in run.stats) <= 2 * repeats(run)
+
+
+@pytest.mark.parametrize("method", ["gossip", "diloco"])
+@pytest.mark.parametrize("is_distant", [False, True])
+def test_a_merge_crosses_between_two_sites_twice(method: str, is_distant: bool) -> None:
+    run = LinkedRun(f"averaging={method}", steps_s=[1] * 8, bits=200)
+    if is_distant:
+        run.network.link = lambda pair: Link(0.001 if pair[0] // 4 == pair[1] // 4 else 0.03)
+    else:
+        run.network.bottlenecks = lambda a, b: [] if a // 4 == b // 4 else [(a // 4, 5 * VALUES)]
+    crossings = Counter(
+        message.chunk
+        for message, *_ in run.run().network.packets
+        if isinstance(message, m.ReduceMessage)
+        and message.round == 0
+        and message.src // 4 != message.dst // 4
+    )
+    assert {*crossings.values()} == {2}
