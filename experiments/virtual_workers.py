@@ -51,6 +51,8 @@ class Outcome(NamedTuple):
     bytes_sent: int
     connections: int
     """the most peers that one worker has sent to"""
+    prompt: float
+    """the share of the steps whose exchanges were complete before the next"""
 
 
 @dataclass
@@ -89,16 +91,18 @@ def train(
     round_trip_s: float = 0.08,
     is_divided: bool = False,
     bottlenecks: Bottlenecks = lambda src, dst: (),
+    pieces: int = PIECES,
     **limits: Any,
 ) -> Outcome:
     """Train with the settings `words`, on uplinks of so many `bits` per parameter and step.
 
-    As in a real run, what arrives during a step reaches the model only after that step. `limits`
+    As in a real run, what arrives during a step reaches the model only after that step, unless
+    the worker has waited for it. Gossip sends a model in so many `pieces`. `limits`
     replace fields of the workers' `Limits`. A batch that `is_divided` has equal parts.
     `bottlenecks` returns the name and the bits of each further queue between two workers.
     """
     config = configs.load(None, [f"workers={len(learners)}", f"steps={steps}", *words])
-    workers = _workers(config, learners, bits, seed, limits)
+    workers = _workers(config, learners, bits, seed, pieces, limits)
     part = Part(1 / len(workers)) if is_divided else None
     for worker in workers:
         data = declared_fingerprint(config, worker.me)
@@ -112,6 +116,10 @@ def train(
         learner.step()
         parameters += learner.vector
         learner.vector[:] = parameters
+
+    def begin_step(worker: Worker) -> None:
+        if worker.wait.mixed_step == worker.context.clock.steps:
+            learners[worker.me].vector[:] = worker.slots.array[0]
 
     values = learners[0].vector.size
     network = ScaledLinks(
@@ -130,11 +138,14 @@ def train(
         paces=[Pace(1 / speed, JITTER) for speed in speeds or [1.0] * len(learners)],
         seed=seed,
         shares_progress=config.shares_progress,
+        on_progress=begin_step,
+        encodes_heartbeats=False,
     )
     cluster.run(until=_all_have_the_model)
     model = cluster.merges[0].result if len(cluster.alive) == len(learners) else None
     connections = max(Counter(src for src, _ in network.pairs).values(), default=0)
-    return Outcome(model, cluster.now_s, network.bytes_carried, connections)
+    prompt = sum(each.context.stats.prompt_steps for each in workers) / steps / len(workers)
+    return Outcome(model, cluster.now_s, network.bytes_carried, connections, prompt)
 
 
 def _workers(
@@ -142,6 +153,7 @@ def _workers(
     learners: Sequence[Learner],
     bits: float,
     seed: int,
+    pieces: int,
     changes: dict[str, Any],
 ) -> list[Worker]:
     topology = config.make_topology()
@@ -154,7 +166,7 @@ def _workers(
     )
     if config.exchange.codec == "sign":
         # As a large model, it has the dense code and many pieces.
-        chunk = GROUP * math.ceil(values / GROUP / PIECES)
+        chunk = GROUP * math.ceil(values / GROUP / pieces)
         limits = replace(settings.limits, chunk=chunk, dense_from=0, gossip_piece=GROUP)
         settings = replace(settings, limits=replace(limits, beat_s=4.0, silent_s=20.0, dead_s=60.0))
     elif config.schedule.name != "continuous":

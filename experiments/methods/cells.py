@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import math
 import sys
-import time
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 import virtual_workers
+from torch.nn.utils import clip_grad_norm_
 from worth.problems import Learner, Problem, problem_of
+
+from decent.learning.scaled_rates import lr_scaling_power
+from decent.runtime.attached.step_size import GradientNorm, StepSize
+from decent.schedule import stream
 
 sys.path.append(str(Path(__file__).parents[1] / "quality"))
 from trainings import small_problem
@@ -30,6 +35,13 @@ class Cell:
     workers: int
     steps: int = 300
     bits: float = 1.0
+    round_trip_s: float = 0.08
+    straggler: float = 1.0
+    """how many times as long the steps of the last worker take"""
+    pieces: int = 8
+    """of the model in gossip. A large one has 32, which would take longer to simulate"""
+    is_corrected: bool = True
+    """whether Adam and clipping allow for the smaller batch"""
     is_skewed: bool = False
     slow_downlink: float = 0.0
     """of the last worker"""
@@ -53,8 +65,8 @@ class Result(NamedTuple):
     seconds: float
     bits: float = 0.0
     """sent by a worker, per parameter and step"""
-    processor_s: float = 0.0
-    """real seconds of a worker's protocol, per step"""
+    prompt: float = 0.0
+    """the share of the steps whose exchanges were complete before the next"""
     connections: int = 0
     """the most peers that a worker has sent to"""
 
@@ -75,45 +87,67 @@ def _problem_of(cell: Cell) -> Problem:
 
 def alone(cell: Cell, lr: float, seed: int) -> Result:
     """Train one machine on whole batches of all data."""
-    problem = _problem_of(replace(cell, workers=1, is_skewed=False))
-    learner = Learner(problem, lr, cell.steps, seed)
+    learner = PartLearner(replace(cell, workers=1, is_skewed=False), lr, seed)
     for _ in range(cell.steps):
         learner.step()
     return Result(learner.loss_of(learner.vector), cell.steps)
 
 
-class TimedLearner(Learner):
-    """A learner that adds up the processor time of its steps."""
+class PartLearner(Learner):
+    """Worker `me` of an unchanged script, with the runtime's corrections of Adam and clipping.
 
-    spent_s = 0.0
+    Unless the data are skewed, it takes a part of the very batch that one machine has.
+    """
 
-    def step(self) -> None:
-        start_s = time.process_time()
-        super().step()
-        self.spent_s += time.process_time() - start_s
+    def __init__(self, cell: Cell, lr: float, seed: int, me: int = 0) -> None:
+        super().__init__(_problem_of(cell), lr, cell.steps, seed, me)
+        self._cell = cell
+        self._seed = seed
+        self._me = me
+        self._norm = GradientNorm([self.optimizer])
+        is_adam = lr_scaling_power(self.optimizer) == 1
+        self._step_size = StepSize([self.optimizer]) if is_adam else None
+
+    def _next_rows(self) -> np.ndarray[Any, Any]:
+        if self._cell.is_skewed:
+            return super()._next_rows()
+        rows = stream(self._seed, "batch", self.done).integers(
+            len(self._rows), size=self._cell.batch
+        )
+        return rows[self._me :: self._cell.workers]
+
+    def _apply_gradients(self) -> None:
+        share = 1 / self._cell.workers if self._cell.is_corrected else 1.0
+        clip_grad_norm_(self.model.parameters(), self._norm.factor(share), foreach=True)
+        self._norm.on_step()
+        if self._step_size:
+            self.optimizer.param_groups[0]["lr"] *= self._step_size.factor
+            self._step_size.on_step(share)
+        self.optimizer.step()
 
 
 def together(cell: Cell, lr: float, seed: int, words: list[str]) -> Result:
     """Train the workers with the settings `words`."""
-    problem = _problem_of(cell)
-    learners = [TimedLearner(problem, lr, cell.steps, seed, me) for me in range(cell.workers)]
-    start_s = time.process_time()
+    learners = [PartLearner(cell, lr, seed, me) for me in range(cell.workers)]
     outcome = virtual_workers.train(
         learners,
         [*words, "work.data=private" if cell.is_skewed else "work.data=same"],
         steps=cell.steps,
         bits=cell.bits,
         seed=seed,
+        speeds=[1.0] * (cell.workers - 1) + [1 / cell.straggler],
+        round_trip_s=cell.round_trip_s,
         is_divided=True,
         bottlenecks=cell.bottlenecks,
         merges_whole=False,
+        pieces=cell.pieces,
+        **({"dense_from": 0} if cell.bits > cell.workers else {}),  # as a large model
     )
-    spent_s = time.process_time() - start_s - sum(each.spent_s for each in learners)
     steps = cell.workers * cell.steps
     return Result(
         math.inf if outcome.model is None else learners[0].loss_of(outcome.model),
         outcome.seconds,
         8 * outcome.bytes_sent / learners[0].vector.size / steps,
-        spent_s / steps,
+        outcome.prompt,
         outcome.connections,
     )

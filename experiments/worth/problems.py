@@ -85,10 +85,16 @@ class Learner:
         falling = (1 + math.cos(math.pi * (self.done - 1) / self._steps)) / 2
         for group in self.optimizer.param_groups:
             group["lr"] = self._lr * min(rising, falling)
-        rows = self._rows[self._draws.integers(len(self._rows), size=self._batch_size)]
+        rows = self._next_rows()
         self.optimizer.zero_grad()
         batch = tuple(each[rows] for each in self.problem.train)
         self.problem.loss(self.model, batch).backward()
+        self._apply_gradients()
+
+    def _next_rows(self) -> np.ndarray[Any, Any]:
+        return self._rows[self._draws.integers(len(self._rows), size=self._batch_size)]
+
+    def _apply_gradients(self) -> None:
         nn.utils.clip_grad_norm_(self.model.parameters(), 1.0, foreach=True)
         self.optimizer.step()
 
