@@ -1,7 +1,8 @@
 """Four real processes run an unchanged script whose steps sleep.
 
-    python experiments/methods/real.py wait     the loss and the time, with and without the wait
-    python experiments/methods/real.py bytes    what the kernel counts on slow links; needs root
+    python experiments/methods/real.py wait      the loss and the time, with and without the wait
+    python experiments/methods/real.py shared    the bytes on one slow link for all; needs root
+    python experiments/methods/real.py uplinks   the same with a slow uplink for each
 
 Each part stores its rows in results/, and replaces its table in the README.
 """
@@ -39,7 +40,7 @@ SCRIPT = str(HERE.parent / "race/script.py")
 DECENT = sys.executable, "-m", "decent"
 WORKERS = 4
 SEEDS = 1, 2, 3
-WIDTHS = {2: 80, 20: 256}
+WIDTHS = {2: 112, 20: 256}
 """of the model, by the link's Mbit/s"""
 LIMIT_S = 600
 
@@ -124,23 +125,24 @@ def _queued_bytes(host: str, device: str) -> int:
     return json.loads(run_tool(f"tc -n {host} -s -j qdisc show dev {device}"))[0]["bytes"]
 
 
-def compare_bytes(home: Path) -> Iterator[Row]:
+def compare_bytes(link: str, home: Path) -> Iterator[Row]:
     for averaging in DEFAULTS:
         row: Row = {"method": averaging}
         repeated = 0
-        for mbps, link in product(WIDTHS, ("each", "shared")):
+        for mbps in WIDTHS:
             folder = home / f"{averaging}-{mbps}-{link}"
             ratio, chunks = count_bytes(averaging, mbps, link == "shared", folder)
-            row[f"{mbps} Mbit/s {link}"] = f"{ratio:.2f}"
+            row[f"{mbps} Mbit/s"] = f"{ratio:.2f}"
             repeated += chunks
         yield row | {"repeated chunks": repeated}
 
 
 @click.command(help=__doc__.partition("\n")[0])
-@click.argument("part", type=click.Choice(["wait", "bytes"]))
+@click.argument("part", type=click.Choice(["wait", "shared", "uplinks"]))
 def main(part: str) -> None:
     with TemporaryDirectory() as home:
-        store_rows(HERE, part, (compare_waits if part == "wait" else compare_bytes)(Path(home)))
+        rows = compare_waits(Path(home)) if part == "wait" else compare_bytes(part, Path(home))
+        store_rows(HERE, part, rows)
 
 
 if __name__ == "__main__":

@@ -29,7 +29,7 @@ def with_slow_worker(
     """Train `n` workers, of which one is slower, and return a row of the table."""
     began_s = time.time()
     arguments = [str(each) for each in (batch, steps, sample_s, slowdown)]
-    settings = {"averaging": "gossip", "runtime.shared_memory": False}
+    settings = {"averaging": "gossip", "runtime.shared_memory": False, "exchange.wait": 0}
     result = decent.run(
         Path(__file__).with_name(SCRIPTS[script]),
         out,

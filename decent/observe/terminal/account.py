@@ -85,7 +85,7 @@ def warn_of_losses(account: Account, steps: int, averaging: str | None) -> Itera
     if averaging in BLOCKING and 0 < done < MOST_MEANS * due - 1:
         yield (
             f"only {done} of {due} means were completed, because steps do not wait for them. For "
-            f"the published method, which waits, use a task with --set method={BLOCKING[averaging]}"
+            f"the published method, which waits, use a task with --method {BLOCKING[averaging]}"
         )
     if account["groups"] > 1:
         yield (
