@@ -121,20 +121,8 @@ class EdgeModel:
         if changes.reach(LARGEST):
             return None
         state = self.pieces[piece]
-        if (
-            state.distance is not None
-            and self.has_dense_code
-            and self._context.limits.settles_in_turns
-        ):
-            largest = np.maximum.reduceat(
-                np.abs(changes.values), range(0, changes.values.size, m.GROUP)
-            )
-            distance = float(np.linalg.norm(largest))
-            state.distance = distance if distance < SETTLED_IN_THIRDS * state.distance else None
-            if state.distance is not None and largest.max() < dense.LARGEST_SCALE * RESOLUTION:
-                changes = _in_thirds(changes.values, largest)
-        elif state.distance is not None:
-            state.distance = changes.norm if changes.norm < SETTLED * state.distance else None
+        if state.distance is not None:
+            changes, state.distance = self._approach(changes, state.distance)
         mixes = state.distance is None
         if mixes:
             state.distances += changes.norm
@@ -145,6 +133,19 @@ class EdgeModel:
             weight = 1.0
         layers, payload, vector = self._compress(changes, bits=1 if mixes else 2)
         return Half(m.Terms(layers, weight, mixes, self.checksum(piece)), payload, vector)
+
+    def _approach(self, changes: Changes, before: float) -> tuple[Changes, float | None]:
+        """Return what to send while z approaches the model, and the new `Piece.distance`."""
+        if not (self.has_dense_code and self._context.limits.settles_in_turns):
+            return changes, changes.norm if changes.norm < SETTLED * before else None
+        starts = range(0, changes.values.size, m.GROUP)
+        largest = np.maximum.reduceat(np.abs(changes.values), starts)
+        distance = float(np.linalg.norm(largest))
+        if distance >= SETTLED_IN_THIRDS * before:
+            return changes, None
+        if largest.max() < dense.LARGEST_SCALE * RESOLUTION:
+            changes = _in_thirds(changes.values, largest)
+        return changes, distance
 
     def _compress(self, changes: Changes, bits: int) -> tuple[m.Layers | int, Array, Vector]:
         if self.has_dense_code:

@@ -58,7 +58,7 @@ class StepScreen:
 
     @property
     def is_outvoted(self) -> bool:
-        """Whether it is left out next to workers that count, so that a merge can do without it."""
+        """Whether its steps are too large, and other workers have models to merge without it."""
         return self._refused > self._limit() and self._has_witnesses
 
     @contextmanager
