@@ -168,3 +168,15 @@ def test_a_peer_that_is_about_to_reach_the_checkpoint_keeps_its_part(
     chooser.on_step(TimedStep(0.0, 0.1), 0.0)
     chooser.hear({0: PeerProgress(peer_step, Part(0.0, stage=PartStage.CATCHING_UP))}, 0.0)
     assert chooser.share_at(100) == share
+
+
+def test_a_worker_whose_first_step_was_far_too_slow_is_not_tried() -> None:
+    chooser = PartChooser(0, 0, 0, 4.0, Offer())
+    for step in range(20):
+        offer = Offer(pace=Pace(0, 4 * 10**6) if step > 2 else None)
+        peers = {k: PeerProgress(step, Part(first_s=4.0, offer=offer)) for k in range(1, 7)}
+        chooser.hear(peers | {7: PeerProgress(step, Part(first_s=400.0))}, step)
+        if not step:
+            chooser.divide(Grid(256, 2, 2), 0.0)
+        assert chooser.latest_sizes.keys() == {*range(7)}
+        chooser.on_step(TimedStep(chooser.share_at(step), 4 * chooser.share_at(step)), step)

@@ -11,12 +11,12 @@ from collections.abc import Mapping
 from statistics import median
 from typing import NamedTuple
 
-from decent.worker.parts.planner import PROPORTIONAL, Planner, Sizes, balance, equal_sizes, fits
-from decent.worker.parts.positions import BEHIND_S, PeerProgress, Positions
+from decent.worker.parts.planner import Planner, Sizes, balance, equal_sizes, fits, usual_pace
+from decent.worker.parts.positions import BEHIND_S, SLACK_S, PeerProgress, Positions
 from decent.worker.parts.slices import NOTHING, WHOLE, BatchSlice, Grid
 from decent.worker.parts.speedup import Speedup, Timing
 from decent.worker.parts.times import StepTimes
-from decent.worker.wire.messages import MAX_CLAIMS, Claim, Division, Offer, Pace, Part, PartStage
+from decent.worker.wire.messages import MAX_CLAIMS, Claim, Division, Offer, Part, PartStage
 
 UNPLANNED = 500
 """A training of unknown length is taken to go on for its steps so far, and so many more."""
@@ -114,16 +114,23 @@ class PartChooser:
 
     def _first_sizes(self, offers: Mapping[int, Offer]) -> Sizes:
         """Return equal parts, but smaller ones for workers whose first step stood out."""
+        untimed = {worker: Offer(most=each.most) for worker, each in offers.items()}
+        return balance(self.grid, self._with_guessed_paces(untimed))
+
+    def _with_guessed_paces(self, offers: Mapping[int, Offer]) -> dict[int, Offer]:
+        """Give untimed workers the usual pace, or a slower one if their first step stood out."""
         firsts_s = {k: each.part.first_s for k, each in self.positions.peers.items() if k in offers}
         firsts_s[self._me] = self._first_s
         usual_s = median(firsts_s.values())
-        paced = {worker: Offer(most=each.most) for worker, each in offers.items()}
-        for worker, first_s in firsts_s.items():
-            if len(offers) > FEW and 0 < SLOWER * usual_s < first_s:
-                paced[worker] = paced[worker]._replace(
-                    pace=Pace(0, round(PROPORTIONAL.varying * first_s / usual_s))
-                )
-        return balance(self.grid, paced)
+        limit_s = max(SLOWER * usual_s, SLACK_S * len(offers))  # below that, trying costs little
+        usual = usual_pace(offers)
+        guessed = {}
+        for worker, offer in offers.items():
+            pace = usual
+            if len(offers) > FEW and usual_s and firsts_s[worker] > limit_s:
+                pace = usual._replace(varying=round(usual.varying * firsts_s[worker] / usual_s))
+            guessed[worker] = offer._replace(pace=offer.pace or pace)
+        return guessed
 
     def take_whole(self, now_s: float) -> None:
         """Take whole batches from now on, because steps cannot be divided."""
@@ -330,7 +337,7 @@ class PartChooser:
         horizon = max(1, self.planned - step if self.planned else horizon)
         start = self.positions.first_unreached_step + self.ahead
         if not is_valid:
-            chosen = self._planner.choose(self.grid, offers, horizon)
+            chosen = self._planner.choose(self.grid, self._with_guessed_paces(offers), horizon)
             start = step  # each further step would leave out samples
         else:
             chosen = self._find_better_sizes(offers, step - compared_at, horizon)
@@ -344,7 +351,7 @@ class PartChooser:
         sizes = self.latest_sizes
         timed = {worker: each for worker, each in offers.items() if each.pace}
         if newcomers := offers.keys() - timed.keys() - sizes.keys():
-            chosen = self._planner.choose(self.grid, offers, horizon)
+            chosen = self._planner.choose(self.grid, self._with_guessed_paces(offers), horizon)
             if newcomers & chosen.keys():
                 return chosen
         if sizes.keys() <= timed.keys():

@@ -55,6 +55,12 @@ def equal_sizes(grid: Grid, offers: Mapping[int, Offer]) -> Sizes:
     return balance(grid, {worker: Offer(most=each.most) for worker, each in offers.items()})
 
 
+def usual_pace(offers: Mapping[int, Offer]) -> Pace:
+    """Return the median of the paces that are known."""
+    known = [each.pace for each in offers.values() if each.pace]
+    return Pace(*map(median_low, zip(*known, strict=True))) if known else PROPORTIONAL
+
+
 class Option(NamedTuple):
     """Some sizes, the time of a step with them, and the time that a change to them costs."""
 
@@ -71,10 +77,7 @@ class Planner:
         self._lost_s = {False: 0.0, True: 0.0}  # against the best option without, and with a cost
 
     def choose(self, grid: Grid, offers: Mapping[int, Offer], horizon: float) -> Sizes:
-        """Return the best sizes for so many steps. An untried worker is taken to be average."""
-        known = [each.pace for each in offers.values() if each.pace]
-        usual = Pace(*map(median_low, zip(*known, strict=True))) if known else PROPORTIONAL
-        offers = {k: each._replace(pace=each.pace or usual) for k, each in offers.items()}
+        """Return the best sizes for so many steps. All offers have a pace."""
         self._lost_s = dict.fromkeys(self._lost_s, 0.0)
         return _best(self._options(grid, offers), horizon).sizes
 
