@@ -24,10 +24,12 @@ from decent.worker.peers.peer import Peers
 from decent.worker.progress import ProgressTracker
 from decent.worker.wire import messages as m
 
-PAYING_SHARES = {2: 0.03, 4: 0.15, 16: 0.25}
+PAYING_SHARES = {4: 0.03, 16: 0.2}
 """by the number of workers (see experiments/methods)"""
 LONGEST = 2
 """One wait may take so many times the share, so that workers can get into step."""
+CHEAP = 0.05
+"""of a step, for an exchange in one bit"""
 NEAR = 3
 """steps by which an awaited peer may differ"""
 SLOWER = 0.25
@@ -68,7 +70,7 @@ class StepWait:
         self.mixed_step = 0
         """the latest local step whose exchanges were complete in time"""
         self.has_spare_time = False
-        """whether far larger messages would be in time too"""
+        """whether exchanges are so short that a second bit is worth its time"""
         self._context = context
         self._peers = peers
         self._progress = progress
@@ -214,7 +216,7 @@ class StepWait:
         self._offered = offered
         step = self._progress.step
         self.awaited = {k for k in self._offered if abs(self._told.get(k, -math.inf) - step) < NEAR}
-        self.has_spare_time = all(4 * costs[peer] <= share for peer in self.awaited)
+        self.has_spare_time = all(costs[peer] <= CHEAP for peer in self.awaited)
         self._idle = max([0.0, *map(self._slower_by, self.awaited)])
         self.limit_s = (LONGEST * share + self._idle) * step_s if self.awaited else 0.0
 

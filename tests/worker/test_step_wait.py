@@ -17,8 +17,8 @@ both_methods = pytest.mark.parametrize("method", ["averaging=all", "averaging=go
 @both_methods
 @pytest.mark.parametrize("dense_from", [0, math.inf])
 def test_on_fast_links_steps_begin_with_closer_models(method: str, dense_from: float) -> None:
-    waiting = LinkedRun(method, bits=200, dense_from=dense_from).run()
-    late = LinkedRun(method, "exchange.wait=0", bits=200, dense_from=dense_from).run()
+    waiting = LinkedRun(method, bits=1000, dense_from=dense_from).run()
+    late = LinkedRun(method, "exchange.wait=0", bits=1000, dense_from=dense_from).run()
     assert min(each.prompt_steps for each in waiting.stats) >= 24
     assert np.std(waiting.models[25], 0).mean() < 0.8 * np.std(late.models[25], 0).mean()
     assert waiting.cluster.now_s < 1.1 * late.cluster.now_s
@@ -28,7 +28,7 @@ def test_on_fast_links_steps_begin_with_closer_models(method: str, dense_from: f
 @both_methods
 @pytest.mark.parametrize("link", [{"bits": 1}, {"bits": 8}, {"latency_s": 0.3}])
 def test_slow_and_distant_links_are_never_waited_for(method: str, link: dict[str, float]) -> None:
-    assert not any(map(any, LinkedRun(method, **link).run().waits_s.values()))
+    assert not any(map(any, LinkedRun(method, "exchange.wait=0.15", **link).run().waits_s.values()))
 
 
 @both_methods
@@ -39,12 +39,12 @@ def test_the_key_allows_a_longer_wait(method: str) -> None:
 
 @pytest.mark.parametrize("own", ["schedule=poisson", "topology.rate=2"])
 def test_a_users_schedule_keeps_its_times(own: str) -> None:
-    assert not any(LinkedRun("averaging=gossip", own).run().waits_s[0])
+    assert not any(LinkedRun("averaging=gossip", "exchange.wait=1", own).run().waits_s[0])
 
 
 @both_methods
 def test_the_others_go_on_waiting_for_each_other_without_a_slow_or_lost_peer(method: str) -> None:
-    run = LinkedRun(method, steps_s=(1, 1, 1, 1, 3))
+    run = LinkedRun(method, "exchange.wait=0.15", steps_s=(1, 1, 1, 1, 3), bits=200)
     run.cluster.at(12, lambda: run.cluster.kill(3))
     run.run()
     assert run.stats[0].prompt_steps >= 20
