@@ -131,6 +131,7 @@ CHANGES = [
     Change("exchange.bandwidth=400bit"),
     Change("exchange.clip=0.001"),
     Change("exchange.max_open=1", "simulation.latency_s=0.1"),
+    Change("exchange.wait=1", "simulation.latency_s=0.001 steps=12"),
     Change("runtime.threads=2"),
     Change("runtime.device=cuda:99"),
     Change("runtime.transport=ipc"),

@@ -68,8 +68,8 @@ def begin(initiator: Worker, now_s: float = 0.0) -> list[Packet]:
 
 
 def retry(a: Worker, b: Worker, now_s: float = 1.0) -> None:
-    """Overdue chunks are requested again: first one as a probe, and then the others."""
-    for each_s in (now_s, now_s + 0.1):
+    """Overdue chunks are requested again: first one, after a probe, and then the others."""
+    for each_s in (now_s, now_s, now_s + 0.1, now_s + 0.1):
         a.poll(each_s)
         talk(a, b, now_s=each_s)
 
@@ -173,9 +173,9 @@ def test_a_declined_chunk_does_not_affect_the_others() -> None:
     np.testing.assert_array_equal(a.slots.array[0], [0.5, 0.5, 0, 0])
 
 
-def test_requests_without_a_reply_are_repeated_with_growing_pauses() -> None:
+def test_requests_without_a_reply_are_probed_with_growing_pauses() -> None:
     """The peer is alive, so a chunk that was lost several times must not block the edge and the
-    merge for minutes. If no reply comes at all, only one chunk is repeated."""
+    merge for minutes. If no reply comes at all, only one probe is sent each time."""
     a, b = acquainted()
     begin(a)
     asked = []
@@ -183,10 +183,10 @@ def test_requests_without_a_reply_are_repeated_with_growing_pauses() -> None:
         b.outbox.clear()
         a.poll(tenth / 10)
         a.receive(Packet(m.Beat(1, 0, 0)), tenth / 10)
-        asked += [tenth / 10] * len(said(a, m.Request))
+        asked += [tenth / 10] * len(said(a, m.Probe))
     times = [0.3, 0.8, 1.8, 3.8, 7.8, 15.8, 23.8, 31.8, 39.8]
     assert asked == times
-    assert a.context.stats.repeated == 9
+    assert a.context.stats.repeated == 0
     assert a.wake_s() <= 40.4
 
 
@@ -194,6 +194,8 @@ def test_a_reply_names_the_request_that_it_answers() -> None:
     a, b = acquainted()
     begin(a)
     for now_s in (0.3, 0.8, 1.8):
+        a.poll(now_s)
+        a.receive(Packet(m.Probe(1, 0, 0, now_s, answer=True)), now_s)
         a.poll(now_s)
         last = said(a, m.Request)
     for request in last:

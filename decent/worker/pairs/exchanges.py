@@ -65,7 +65,7 @@ class Exchanges:
         local = self.context.local_peers.sees(peer.id)  # then there is no link to fill
         exchange = Exchange(
             peer=peer.id,
-            to=peer.id,
+            to=None if local else peer.id,
             queue=deque(chunks),
             context=self.context,
             round_trip=peer.round_trip,
