@@ -13,8 +13,16 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decent.runtime.data.leases import LANE, LeaseOwner, Neighbour, SampleLeases, rebalance_leases
+from decent.runtime.data.leases import (
+    LANE,
+    USED,
+    LeaseOwner,
+    Neighbour,
+    SampleLeases,
+    rebalance_leases,
+)
 from decent.worker.wire import messages as m
+from decent.worker.wire.messages import Lease, Progress, Reading, Training
 
 BEAT_S = 0.5
 DEAD_S = 4.0
@@ -223,3 +231,12 @@ def test_a_worker_that_resumes_is_heard_before_its_samples_are_taken() -> None:
     assert heir.count_unused(0, heir.me) == 6
     rebalance_leases(heir, own, {1: Neighbour(False, 9, Process(resumed, 1.0, {}).report())}, 0)
     assert heir.count_unused(0) == 12 - BATCH
+
+
+def test_a_peer_that_is_too_slow_to_have_a_speed_yet_gets_no_samples() -> None:
+    leases = SampleLeases([1000, 1000], LeaseOwner(0, 0))
+    used = Lease(LANE, LANE + 1000, USED, 0, 0)
+    slow = Progress(Training(batch=32, reading=Reading(leases=(used,))), steps=1)
+    own = Progress(Training(batch=32), steps=100, step_s=0.5)
+    rebalance_leases(leases, own, {1: Neighbour(False, 0, slow)}, 0)
+    assert leases.count_unused(0, leases.me) == leases.count_unused(0) == 1000

@@ -16,8 +16,10 @@ So every place is used, and none twice unless its owner counted as dead.
 from __future__ import annotations
 
 import math
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 from decent.worker.wire.messages import Lease, Progress
@@ -28,6 +30,7 @@ USED = 2**31
 """the last version"""
 TOLERANCE_S = 1.0
 """a worker gives places away if it would finish an epoch so much later than the mean"""
+FAR_SLOWER = 10
 AHEAD_S = 5.0
 """the epochs that the run reaches in this time are balanced already"""
 MOST_BALANCED = 8
@@ -66,9 +69,10 @@ class SampleLeases:
 
     def merge(self, leases: Iterable[Lease]) -> None:
         """Merge a peer's sample ownership entries into ours; the newer version wins."""
-        known = {*self.table}
         for lease in leases:
-            if lease not in known:
+            first = bisect_right(self.table, lease.start, key=attrgetter("stop"))
+            end = bisect_left(self.table, lease.stop, key=attrgetter("start"))
+            if any(lease[2:] > known[2:] for known in self.table[first:end]):
                 self._merge_lease(lease)
 
     def locate(self, place: int) -> tuple[int, int, int]:
@@ -152,6 +156,9 @@ class SampleLeases:
         rounding = max(0.25, 1 - rates[self.me] / max(rates.values()))
         gift = batch * int(excess / batch + rounding)
         takers = {owner: count for owner, count in lacking.items() if count > 0}
+        # For the same reason, a far slower one gets nothing unless it has time for a whole batch.
+        slow = max(rates.values()) / FAR_SLOWER
+        takers = {k: count for k, count in takers.items() if rates[k] > slow or count >= batch}
         for owner in sorted(takers, key=takers.__getitem__):
             count = round(gift * takers[owner] / sum(takers.values()))
             self._give_away(epoch, count, owner)
@@ -242,7 +249,8 @@ def rebalance_leases(
         elif report.training.reading.leases and report.training.data == own.training.data:
             leases.merge(report.training.reading.leases)
             if trains:
-                rates[owner] = _samples_per_second(report) or rates[leases.me]
+                guessed = rates[leases.me] * min(1.0, max(1, report.steps) / max(1, own.steps))
+                rates[owner] = _samples_per_second(report) or guessed
 
     def is_gone(owner: LeaseOwner) -> bool:
         neighbour = neighbours.get(owner.worker)
