@@ -278,6 +278,9 @@ class Liar:
         next_ = min(known + self.random.choice([0, 0, 1]), HUGE[-1])
         return self._near(max(0, next_), 0.98)
 
+    def step(self) -> int | None:
+        return self.random.choice([None, 0, self.victim.run_progress.step, *HUGE])
+
     def chunk(self) -> int:
         return self._near(self.random.randrange(self.victim.slots.chunks), 0.95)
 

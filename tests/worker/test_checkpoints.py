@@ -162,7 +162,9 @@ def test_an_inconsistent_cut_is_detected() -> None:
     ledgers: Ledgers = {}
     c = busy(Gossip(), [], ledgers)
     c.run(16.0)
-    c.saved[1] = [*c.saved[1][:-6], c.saved[1][-6] | {"cut": c.saved[1][-1]["cut"], "since": 0}]
+    first, *_, last = c.saved[1]
+    assert last["stats"]["values_mixed"] > first["stats"]["values_mixed"] + 20  # a whole model
+    c.saved[1] = [first | {"cut": last["cut"], "since": 0}]
     assert len(c.resume_all()) == 4
     c.run(500.0)
     c.close()

@@ -29,6 +29,7 @@ from decent.worker.flow import ChunkStream, SendWindow
 from decent.worker.gossip.edge import EdgeModel, Half, Vector
 from decent.worker.pairs.mixing import ChunkMixer
 from decent.worker.peers.peer import Peer, Peers
+from decent.worker.progress import ProgressTracker
 from decent.worker.slots import Array
 from decent.worker.step_wait import MESSAGE_S, StepWait
 from decent.worker.wire import messages as m
@@ -70,10 +71,10 @@ class EdgeGossip:
         context: Context,
         mixing: ChunkMixer,
         peers: Peers,
-        wait: StepWait,
         weight: Callable[[], float],
         is_paused: Callable[[], bool],
         while_mixing: Callable[[], AbstractContextManager[None]] = nullcontext,
+        wait: StepWait | None = None,
     ) -> None:
         self.context = context
         self.mixing = mixing
@@ -85,7 +86,7 @@ class EdgeGossip:
         for peer in peers.values():
             self._new_edge(peer)
         self._while_mixing = while_mixing
-        self._wait = wait
+        self._wait = wait or StepWait(context, peers, ProgressTracker(context.clock, peers, None))
         self._weight = weight
         self._is_paused = is_paused
         self._free_s = -math.inf  # when this worker's processor has time again

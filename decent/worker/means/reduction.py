@@ -170,7 +170,6 @@ class TreeAllReduce:
     first_tree: int = 0  # number of the tree that the first chunk uses, counted in a circle
     encoding: Encoding = field(default_factory=Encoding)  # may be replaced until the first poll
     report: m.Report | None = None  # this too
-    slow_edges: Callable[[], Iterable[m.Pair]] = tuple  # of this worker
     verdict: m.Verdict = field(default_factory=m.Verdict)  # final when the result is
     result: Array | None = None  # set when it is complete; does not change afterwards
     among: tuple[int, ...] = ()  # the workers in the result
@@ -181,6 +180,7 @@ class TreeAllReduce:
     rounded: Array | None = None
     """in the final merge: the instrument's sums of what rounding has added to `vector`"""
     _result_dead: tuple[int, ...] = ()  # the dead workers of the tree that the means belong to
+    slow_edges: Callable[[], Iterable[m.Pair]] = tuple  # of this worker
 
     def __post_init__(self) -> None:
         self.me = self.context.me

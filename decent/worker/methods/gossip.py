@@ -27,10 +27,10 @@ class GossipMethod(WholeModels):
             parts.context,
             parts.mixer,
             parts.peers,
-            parts.wait,
             self._checked_weight,
             self._is_resting,
             self._screen.exchanging,
+            parts.wait,
         )
         parts.wait.exchanges = gossip
         self._encoding = EdgeEncoding(gossip=gossip)
