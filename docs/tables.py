@@ -6,7 +6,7 @@ they are its own, the table in a configuration:
     <!-- settings: Config runtime -->
     <!-- end of settings -->
 
-The rows come from the declarations in the code.
+The rows come from the declarations in the code. The table of methods comes from its experiment.
 """
 
 from __future__ import annotations
@@ -17,13 +17,27 @@ from pathlib import Path
 
 from decent.cli.declarations import DeclaredSetting, all_settings
 
-PAGES = [Path(__file__).parent / name for name in ("configuration.md", "experts.md")]
+PAGES = [Path(__file__).parent / name for name in ("configuration.md", "experts.md", "methods.md")]
 PLACE = re.compile(r"(<!-- settings: (\w+) ?(\w*) -->\n).*?(<!-- end of settings -->)", re.S)
+METHODS = re.compile(r"(?<=<!-- methods -->\n).*?(?=<!-- end of methods -->)", re.S)
+FIGURES = Path(__file__).parents[1] / "experiments/methods/results/figures.json"
+COLUMNS = "all", "gossip", "Streaming DiLoCo", "blocking local SGD", "all-reduce"
 
 
 def written(page: str) -> str:
     """Return the text of a page with its present tables."""
+    page = METHODS.sub(lambda _: table_of_methods(), page)
     return PLACE.sub(lambda place: place[1] + table(place[2], place[3]) + place[4], page)
+
+
+def table_of_methods() -> str:
+    """Return the speed-ups and losses in the cells that have all contenders, as Markdown."""
+    lines = [f"| | {' | '.join(COLUMNS)} |", "|---|" + "--:|" * len(COLUMNS)]
+    for name, rows in json.loads(FIGURES.read_text())["figures"]["cells"].items():
+        if rows.keys() >= {*COLUMNS}:
+            entries = ["{speedup:.1f} ({loss:.2f})".format(**rows[each]) for each in COLUMNS]
+            lines.append(f"| {name} | {' | '.join(entries)} |")
+    return "\n".join(lines) + "\n"
 
 
 def table(root: str, name: str) -> str:

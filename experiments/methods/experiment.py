@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 import numpy as np
-from methods import rivals
+from methods import published
 from methods.cells import Cell, Result, alone, together
 
 from decent.dev.reproduce import style
@@ -31,7 +31,7 @@ WORDS = {
     "diloco": ["averaging=diloco"],
     "once": ["averaging=once"],
 }
-"""decent's contenders. All others are in `rivals`"""
+"""decent's contenders. All others are in `published`"""
 RATES = (0.25, 0.35, 0.5, 0.7, 1, 1.4, 2, 2.8, 4, 5.6, 8)
 """factors of the cell's learning rate"""
 EVERY = (5, 10, 20, 34, 50, 100)
@@ -77,15 +77,15 @@ class Trainings:
         if contender in WORDS:
             return Result(*self._once(together, cell, lr, seed, WORDS[contender]))
         if contender == "Streaming DiLoCo":
-            return Result(*self._once(rivals.streaming, cell, lr, seed, **options))
+            return Result(*self._once(published.streaming, cell, lr, seed, **options))
         one = Cell(cell.problem, cell.batch, cell.lr, 1, cell.steps)
         if contender.startswith("blocking"):  # whose loss does not depend on the links
             unlinked = replace(one, workers=cell.workers, is_skewed=cell.is_skewed)
-            loss = self._once(rivals.blocking_loss, unlinked, lr, seed, **options)
-            return rivals.blocking(cell, loss, choice["every"])
+            loss = self._once(published.blocking_loss, unlinked, lr, seed, **options)
+            return published.blocking(cell, loss, choice["every"])
         loss, *_ = self._once(alone, one, lr, seed)
         if contender == "all-reduce":
-            return rivals.all_reduce(cell, loss)
+            return published.all_reduce(cell, loss)
         return Result(loss, cell.workers * cell.steps)
 
     def speedup(self, result: Result, seeds: Sequence[int]) -> float:

@@ -1,8 +1,8 @@
 """Four real processes run an unchanged script whose steps sleep.
 
-    python experiments/methods/real.py wait      the loss and the time, with and without the wait
-    python experiments/methods/real.py shared    the bytes on one slow link for all; needs root
-    python experiments/methods/real.py uplinks   the same with a slow uplink for each
+    python experiments/methods/processes.py wait      the loss and the time, with and without the wait
+    python experiments/methods/processes.py shared    the bytes on one slow link for all; needs root
+    python experiments/methods/processes.py uplinks   the same with a slow uplink for each
 
 Each part stores its rows in results/, and replaces its table in the README.
 """
@@ -64,7 +64,7 @@ def compare_waits(home: Path, steps: int = 200, part_s: float = 0.3) -> Iterator
     losses = [_loss_in(subprocess.check_output(each, text=True)) for each in alone]
     yield {"method": "alone", "wait": "", "losses": _listed(losses), "mean": fmean(losses)}
     for averaging in ("all", "gossip"):
-        runs: dict[str, list[tuple[float, float, float]]] = {"0": [], "auto": []}
+        runs: dict[str, list[tuple[float, float, float]]] = {"0": [], "0.15": []}
         for seed, wait in product(SEEDS, runs):
             out = RunFolder(home / f"{averaging}-{wait}-{seed}")
             command = [*_launch(averaging, f"exchange.wait={wait}"), "-o", str(out.summary.parent)]
