@@ -1,6 +1,6 @@
 """Four real processes run an unchanged script whose steps sleep.
 
-    python experiments/methods/processes.py wait      the loss and the time, with and without the wait
+    python experiments/methods/processes.py wait      loss and time, with and without the wait
     python experiments/methods/processes.py shared    the bytes on one slow link for all; needs root
     python experiments/methods/processes.py uplinks   the same with a slow uplink for each
 
