@@ -33,7 +33,9 @@ def show_rows(folder: Path, part: str) -> None:
     stored = json.loads((folder / "results" / f"{part}.json").read_text())
     table = f"\n\n{as_table(stored['rows'])}\n\nMeasured at commit {stored['commit']}.\n\n"
     page = folder / "README.md"
-    page.write_text(re.sub(rf"(?s)(?<=<!-- {part} -->).*?(?=<!-- /)", table, page.read_text()))
+    page.write_text(
+        re.sub(rf"(?s)(?<=<!-- {part} -->).*?(?=<!-- /)", table, page.read_text(), count=1)
+    )
 
 
 def as_table(rows: Sequence[Row]) -> str:
