@@ -508,7 +508,7 @@ class Config(Strict, frozen=True):
 
     @property
     def can_wait(self) -> bool:
-        """Whether steps can wait for exchanges. A user's schedule or rate keeps its times."""
+        """True for continuous means, and for gossip with its default schedule and rate."""
         own = self._averaging_keys().keys() - {*self.defaulted}
         has_times = any(key.startswith("schedule.") or key in _averaging.RATES for key in own)
         return self.schedule.name == "continuous" or (self.averaging == "gossip" and not has_times)

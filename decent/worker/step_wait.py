@@ -46,7 +46,7 @@ def paying_share(workers: int) -> float:
 
 
 class PromptExchanges(Protocol):
-    """What a `StepWait` needs of an averaging method."""
+    """The interface of an averaging method whose exchanges a step can wait for."""
 
     def exchange_times_s(self) -> dict[int, float]:
         """Return, by peer, how long the exchanges of a step would take if training paused."""

@@ -471,7 +471,7 @@ class PeerSession(Session):
 
     @property
     def waits_for_peers(self) -> bool:
-        """Whether the running step is to wait for its exchanges (see `worker.step_wait`)."""
+        """True if the current step will wait for its exchanges (see `worker.step_wait`)."""
         return self._shared.wait_us > 0 and self._model_sync.can_hand_over
 
     def _step_with_peers(self, thorough: bool) -> None:

@@ -58,7 +58,7 @@ class StepScreen:
 
     @property
     def is_outvoted(self) -> bool:
-        """Whether its steps are too large, and other workers have models to merge without it."""
+        """True if this worker's steps are too large, and a peer has reported its step size."""
         return self._refused > self._limit() and self._has_witnesses
 
     @contextmanager
