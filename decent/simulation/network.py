@@ -16,7 +16,7 @@ import numpy as np
 from decent.schedule import stream
 from decent.topology import Link, Topology
 from decent.worker import Packet
-from decent.worker.wire.messages import Hello, SideChannel, checksum
+from decent.worker.wire.messages import Hello, checksum, uses_side_channel
 
 HEADER_BYTES = 100
 """The approximate size of a header on the wire."""
@@ -93,7 +93,7 @@ class Network:
         for queue, bps in (uplink, (pair, bandwidth), *self.bottlenecks(*pair)):
             if bps is None:
                 continue
-            if isinstance(packet.message, (*SideChannel, Hello)):
+            if uses_side_channel(packet.message) or isinstance(packet.message, Hello):
                 sent_s += 8 * size / bps
             else:
                 sent_s = max(sent_s, self._free_s.get(queue, 0.0)) + 8 * size / bps

@@ -212,8 +212,8 @@ class Context:
     cut: int = 0  # index of the latest checkpoint (see `checkpoint`)
     is_leaving: bool = False  # on purpose, before the merge
     greetings: int = 0  # how often a peer was met or has restarted
-    probed_s: dict[int, float] = field(default_factory=dict)
-    """by peer, when the latest probe was sent that it has answered"""
+    probed_s: dict[tuple[int, bool], float] = field(default_factory=dict)
+    """by peer and `Probe.for_receipts`, when the latest answered probe was sent"""
     outbox: list[m.Packet] = field(default_factory=list)
     stats: Stats = field(default_factory=Stats)
     fatal: Exception | None = None

@@ -170,6 +170,7 @@ class ChunkStream:
     in_flight: dict[int, ChunkInFlight] = field(default_factory=dict)  # oldest first
     answered: int = 0
     to: int | None = None  # the peer, if it is probed
+    has_receipts: bool = False  # in the place of replies with a payload
     _latest_sent_s: float = -math.inf  # when the latest of the answered chunks was sent
     _latest_reply_s: float = -math.inf
 
@@ -223,16 +224,19 @@ class ChunkStream:
                 yield chunk
             else:
                 flight.is_probed = True
-                self.context.send(self.to, Probe, asked_s=now_s, answer=False)
+                self.context.send(
+                    self.to, Probe, asked_s=now_s, answer=False, for_receipts=self.has_receipts
+                )
 
     def _is_lost(self, flight: ChunkInFlight) -> bool:
-        probed_s = self.context.probed_s.get(-1 if self.to is None else self.to, -math.inf)
-        return flight.is_probed and flight.sent_s < probed_s
+        if self.to is None or not flight.is_probed:
+            return False
+        return flight.sent_s < self.context.probed_s.get((self.to, self.has_receipts), -math.inf)
 
     def _chunks_to_resend(self) -> Iterator[tuple[int, float]]:
         """Yield the chunks that may be lost, and when to send them again."""
         for position, (chunk, flight) in enumerate(self.in_flight.items()):
-            if flight.is_probed and self._is_lost(flight):
+            if self._is_lost(flight):
                 yield chunk, self.context.now_s
             elif flight.sent_s < self._latest_sent_s:
                 yield chunk, flight.retry_at_s

@@ -32,6 +32,7 @@ from decent.worker.means.reductions import FIRST_MEAN
 from decent.worker.memos import Memos
 from decent.worker.methods import make_method
 from decent.worker.methods.base import WorkerParts
+from decent.worker.mixing_meter import MixingMeter
 from decent.worker.pace import AdaptiveMomentum, RateMeter, check_system
 from decent.worker.pairs.mixing import ChunkMixer
 from decent.worker.parcels import Parcels
@@ -116,6 +117,7 @@ class Worker:
         self.peers = Peers({peer: Peer(peer, 0.0) for peer in rates if me == founder}, members)
         self.run_progress = ProgressTracker(clock, self.peers, settings.steps)
         self.wait = StepWait(context, self.peers, self.run_progress)
+        self.mixing = MixingMeter()
         mixer = ChunkMixer(context, slots, meter, codec)
         self.method = make_method(
             WorkerParts(
@@ -279,6 +281,7 @@ class Worker:
         """Note that `steps` local steps are complete in total."""
         self.context.now_s = now_s
         if steps != self.context.clock.steps:
+            self.mixing.on_steps(steps - self.context.clock.steps, self.method.exchanges_made())
             self.context.clock.advance(steps, now_s)
             self.run_progress.on_steps(now_s)
             self.deferred.poll(now_s, step_ended=True)
@@ -364,10 +367,19 @@ class Worker:
         """Answer a probe after the requests before it, or note the answer to one."""
         context = self.context
         if probe.answer:
-            context.probed_s[probe.src] = min(probe.asked_s, context.now_s)
+            context.probed_s[probe.src, probe.for_receipts] = min(probe.asked_s, context.now_s)
         else:
-            answer = partial(context.send, probe.src, m.Probe, asked_s=probe.asked_s, answer=True)
-            self.deferred.run_or_drop(("probe", probe.src), answer, context.now_s)
+            answer = partial(
+                context.send,
+                probe.src,
+                m.Probe,
+                asked_s=probe.asked_s,
+                answer=True,
+                for_receipts=probe.for_receipts,
+            )
+            self.deferred.run_or_drop(
+                ("probe", probe.src, probe.for_receipts), answer, context.now_s
+            )
 
     def _handle_when_free(self, packet: m.Packet) -> None:
         """Handle a packet now, or when the optimizer does not use the state any more."""

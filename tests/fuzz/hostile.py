@@ -82,7 +82,7 @@ class Liar:
                 return self.random.choice([0, 0, chunk, *HUGE])
             case "asked_s":
                 return self.random.choice([0.0, 1.0, -1e300, 1e300])
-            case "answer" | "may_round":
+            case "answer" | "may_round" | "for_receipts":
                 return self.random.random() < 0.5
             case "cut" | "steps" | "label" | "rest" | "name":
                 return self.random.choice([0, 0, 0, 1, *HUGE])

@@ -47,5 +47,6 @@ def test_false_news_raise_no_exception_and_take_bounded_memory(graph: str) -> No
         victim.receive(Liar(2, victim, random, tame=True).packet(*kinds), c.now_s)
     for worker in c.run(40).workers.values():
         members = worker.peers.members
-        stored = members.entries, worker.peers, worker.run_progress.reports, worker.context.probed_s
+        probed = [peer for peer, _ in worker.context.probed_s]
+        stored = members.entries, worker.peers, worker.run_progress.reports, probed
         assert set().union(*stored) <= {*range(members.places)}

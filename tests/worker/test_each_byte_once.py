@@ -29,6 +29,16 @@ def test_nothing_is_repeated_when_a_shared_link_becomes_slow(method: str) -> Non
 
 
 @every_method
+def test_nothing_is_repeated_if_the_connection_for_receipts_lags(method: str) -> None:
+    run = LinkedRun(f"averaging={method}")
+    arrivals = run.network.arrivals
+    run.network.arrivals = lambda packet, now_s: [
+        each + 2 * m.uses_side_channel(packet.message) for each in arrivals(packet, now_s)
+    ]
+    assert repeats(run.run()) == 0
+
+
+@every_method
 def test_what_was_lost_is_repeated_and_counted(method: str) -> None:
     run = LinkedRun(f"averaging={method}")
     run.network.loss = 0.05

@@ -91,7 +91,7 @@ class Network:
         for packet in packets:
             peer = packet.message.dst
             if self._sockets.has_route_to(peer) or self._connections.dial(self.worker, peer, now_s):
-                control = isinstance(packet.message, m.SideChannel)
+                control = m.uses_side_channel(packet.message)
                 self._sockets.send(peer, self._encode(packet), control)
 
     def received_packets(self) -> Iterator[Packet]:

@@ -159,7 +159,7 @@ class Recovery:
             return False
         if origin.probed_s is None:
             origin.probed_s = context.now_s
-        if context.probed_s.get(sender, -math.inf) >= origin.probed_s:
+        if context.probed_s.get((sender, False), -math.inf) >= origin.probed_s:
             return False
         context.send(sender, m.Probe, asked_s=context.now_s, answer=False)
         origin.ask_at_s = context.now_s + context.limits.retry_least_s + other.round_trip_s

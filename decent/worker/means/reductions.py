@@ -194,7 +194,9 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
     def _stream(self, peer: int) -> ChunkStream:
         if self.peers.members is not None:
             self.peers.add(peer, self.context.now_s)
-        return (self.peers.get(peer) or self.tree_neighbours[peer]).stream(self.context)
+        stream = (self.peers.get(peer) or self.tree_neighbours[peer]).stream(self.context)
+        stream.has_receipts = True
+        return stream
 
     def _watch_tree(self, reduction: TreeAllReduce) -> None:
         """Watch the neighbours in the tree, also those that are not neighbours in the topology."""

@@ -114,6 +114,10 @@ class Method(ABC):
         """Return the weight of this worker's model in an exchange of gossip, or in a meeting."""
         return self.means.weight
 
+    def exchanges_made(self) -> float:
+        """Return how often each parameter was exchanged or averaged so far."""
+        return self.context.stats.values_mixed / self.slots.values + self.context.stats.means
+
     # time
 
     def on_ready(self) -> None:

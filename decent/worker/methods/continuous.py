@@ -59,6 +59,10 @@ class ContinuousMethod(Method):
     def common_pieces(self) -> Iterator[tuple[int, Array]]:
         return self.means.common_pieces()
 
+    def exchanges_made(self) -> float:
+        """Count each bit that was sent for a parameter as an exchange, as in gossip."""
+        return 8 * self.context.stats.bytes_sent / self.slots.values
+
     def on_ready(self) -> None:
         super().on_ready()
         self.context.clock.skip_step_timing()

@@ -373,6 +373,8 @@ class Probe(Message, frozen=True):
 
     asked_s: Real
     answer: bool
+    for_receipts: bool = False
+    """Receipts have a connection of their own, so the answer has to follow them there."""
 
 
 class Stepped(Message, frozen=True):
@@ -822,6 +824,13 @@ WithPayload = (*Coded, Shown)
 SideChannel = (Beat, Taken, Status, Delivered)
 """small messages that measure the round trip. They have their own connection, so that they do not
 wait behind payloads"""
+
+
+def uses_side_channel(message: Message) -> bool:
+    """Return whether `message` travels on the connection without payloads."""
+    if isinstance(message, Probe):
+        return message.answer and message.for_receipts
+    return isinstance(message, SideChannel)
 
 
 def message_classes(base: type[Message] = Message) -> list[type[Message]]:
