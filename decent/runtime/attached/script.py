@@ -348,10 +348,10 @@ class ScriptObserver:
             say(f"worker {here().me}: {text}")
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def norm_factor(self) -> float:
+    def norm_factor(self, for_limit: bool = True) -> float:
         """Return how much larger the present gradient's norm is than that of the whole batch."""
         training = self.current_training
-        return 1.0 if training is None else training.norm_factor()
+        return 1.0 if training is None else training.norm_factor(for_limit)
 
     # loaders and models
 

@@ -241,14 +241,19 @@ class ScriptTraining:
         if is_due and not (self._loaders.training or self.division.has_privacy):
             self._data_digest = int(batch_digest(graph.saved_data(loss), 1024)[:8] or "0", 16)
 
-    def norm_factor(self) -> float:
-        """Return how much larger the present gradient's norm is than that of the whole batch."""
+    def norm_factor(self, for_limit: bool) -> float:
+        """Return how much larger the present gradient's norm is than that of the whole batch.
+
+        A limit of the norm only allows for the workers whose models are mixed in time.
+        """
         if not self.division.is_divided or self.skips_current_step:
             return 1.0
         self._norm = self._norm or GradientNorm(self.optimizers)
         current = self._loaders.current
         share = current.cut.size / current.cut.whole if current else 1.0
-        return self._norm.factor(share * self._own_batches)
+        session = self.gossip.peer_session
+        least = 1 / session.mixed_workers if for_limit and session else 0.0
+        return self._norm.factor(max(least, share * self._own_batches))
 
     def before_step(self) -> None:
         """Prepare the model for a step of an optimizer."""

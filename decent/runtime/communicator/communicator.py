@@ -219,6 +219,7 @@ class Communicator:
         self._drift.poll()
         self._flush()
         self.shared.wait_us = 1e6 * self.worker.wait.limit_s
+        self.shared.mixed_workers = self.worker.mixing.workers
         self.shared.mixed_step = self.worker.wait.mixed_step
         self._report_to_training(now_s)
         self.shared.wake_step = min(self.worker.wake_step(), self._drift.at)

@@ -78,6 +78,8 @@ class SharedState:
     """local steps that the values of a model on a GPU take to reach row 0; written by training"""
     met_step = SharedInteger(9)
     """see `Worker.synchronised_step`; written by the communicator"""
+    mixed_workers = SharedInteger(10)
+    """see `MixingMeter.workers`; written by the communicator"""
     cpu_ms = SharedInteger(11)
     """the processor time that the communicator has used; written by it"""
     wait_us = SharedInteger(12)

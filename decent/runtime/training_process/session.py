@@ -470,6 +470,11 @@ class PeerSession(Session):
             self._communicator.wake()
 
     @property
+    def mixed_workers(self) -> int:
+        """The number of workers that share the noise of a step (see `worker.mixing_meter`)."""
+        return max(1, self._shared.mixed_workers)
+
+    @property
     def waits_for_peers(self) -> bool:
         """True if the current step will wait for its exchanges (see `worker.step_wait`)."""
         return self._shared.wait_us > 0 and self._model_sync.can_hand_over
