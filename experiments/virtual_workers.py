@@ -17,7 +17,7 @@ import torch
 from decent import config as configs
 from decent.learning.fingerprint import declared_fingerprint
 from decent.learning.scaled_rates import ScaledRates, joint_lr_scaling_power
-from decent.simulation.cluster import Cluster, Pace
+from decent.simulation.cluster import Cluster, Fault, Pace
 from decent.simulation.network import Network
 from decent.topology import Link
 from decent.transport import configured
@@ -92,6 +92,8 @@ def train(
     is_divided: bool = False,
     bottlenecks: Bottlenecks = lambda src, dst: (),
     pieces: int = PIECES,
+    deaths: int = 0,
+    before_step: Callable[[Worker], None] = lambda worker: None,
     **limits: Any,
 ) -> Outcome:
     """Train with the settings `words`, on uplinks of so many `bits` per parameter and step.
@@ -100,6 +102,7 @@ def train(
     the worker has waited for it. Gossip sends a model in so many `pieces`. `limits`
     replace fields of the workers' `Limits`. A batch that `is_divided` has equal parts.
     `bottlenecks` returns the name and the bits of each further queue between two workers.
+    The last `deaths` workers are killed at equal intervals.
     """
     config = configs.load(None, [f"workers={len(learners)}", f"steps={steps}", *words])
     workers = _workers(config, learners, bits, seed, pieces, limits)
@@ -110,6 +113,7 @@ def train(
 
     def step(worker: Worker) -> None:
         learner = learners[worker.me]
+        before_step(worker)
         learner.done = worker.run_progress.step
         parameters = worker.slots.array[0]
         parameters -= learner.vector
@@ -137,15 +141,20 @@ def train(
         learner=step,
         paces=[Pace(1 / speed, JITTER) for speed in speeds or [1.0] * len(learners)],
         seed=seed,
+        faults=[_death(len(workers) - k, k * steps / (deaths + 1)) for k in range(1, deaths + 1)],
         shares_progress=config.shares_progress,
         on_progress=begin_step,
         encodes_heartbeats=False,
     )
     cluster.run(until=_all_have_the_model)
-    model = cluster.merges[0].result if len(cluster.alive) == len(learners) else None
+    model = cluster.merges[0].result if len(cluster.alive) == len(learners) - deaths else None
     connections = max(Counter(src for src, _ in network.pairs).values(), default=0)
     prompt = sum(each.context.stats.prompt_steps for each in workers) / steps / len(workers)
     return Outcome(model, cluster.now_s, network.bytes_carried, connections, prompt)
+
+
+def _death(worker: int, at_s: float) -> Fault:
+    return Fault(at_s, f"worker {worker} dies", lambda cluster: cluster.kill(worker))
 
 
 def _workers(

@@ -28,7 +28,7 @@ OUTER_STEPS = 4
 SHORT_PERIOD = 4
 """the steps between two outer steps of "diloco-often", which must divide the job's steps"""
 DILOCOS = "diloco", "diloco-often"
-METHODS = {"default": [], "gossip": ["--averaging", "gossip"]}
+METHODS = {"default": [], "gossip": ["--averaging", "gossip"], "late": ["--set", "exchange.wait=0"]}
 RIVALS = "fp16", "powersgd", *DILOCOS
 KEPT_BYTES = 4_000_000_000
 """glibc keeps freed memory, or each step would spend time on page faults"""
@@ -133,4 +133,5 @@ def _read_result(folder: Path, began_s: float) -> Result:
     summary = RunFolder(folder / "run").summary
     if summary.exists():
         result |= {key: read_json(summary).get(key) for key in ("sooner", "wall_s")}
+        result["waits"] = read_json(summary)["account"].get("waits", {}).get("steps", 0.0)
     return result

@@ -17,6 +17,7 @@ from worth.problems import Learner, Problem, problem_of
 from decent.learning.scaled_rates import lr_scaling_power
 from decent.runtime.attached.step_size import GradientNorm, StepSize
 from decent.schedule import stream
+from decent.worker import Worker
 
 sys.path.append(str(Path(__file__).parents[1] / "quality"))
 from trainings import small_problem
@@ -47,6 +48,8 @@ class Cell:
     """of the last worker"""
     between_sites: float = 0.0
     """the link in each direction between the first half of the workers and the second"""
+    deaths: int = 0
+    """the workers that are lost on the way, with their parts of the batches"""
 
     def bottlenecks(self, src: int, dst: int) -> list[tuple[str, float]]:
         """Return the queues that a message passes after its sender's uplink."""
@@ -101,6 +104,7 @@ class PartLearner(Learner):
 
     def __init__(self, cell: Cell, lr: float, seed: int, me: int = 0) -> None:
         super().__init__(_problem_of(cell), lr, cell.steps, seed, me)
+        self.mixed_workers = cell.workers
         self._cell = cell
         self._seed = seed
         self._me = me
@@ -118,7 +122,8 @@ class PartLearner(Learner):
 
     def _apply_gradients(self) -> None:
         share = 1 / self._cell.workers if self._cell.is_corrected else 1.0
-        clip_grad_norm_(self.model.parameters(), self._norm.factor(share), foreach=True)
+        limit = self._norm.factor(max(share, 1 / self.mixed_workers))
+        clip_grad_norm_(self.model.parameters(), limit, foreach=True)
         self._norm.on_step()
         if self._step_size:
             self.optimizer.param_groups[0]["lr"] *= self._step_size.factor
@@ -129,6 +134,10 @@ class PartLearner(Learner):
 def together(cell: Cell, lr: float, seed: int, words: list[str]) -> Result:
     """Train the workers with the settings `words`."""
     learners = [PartLearner(cell, lr, seed, me) for me in range(cell.workers)]
+
+    def tell_mixing(worker: Worker) -> None:
+        learners[worker.me].mixed_workers = worker.mixing.workers
+
     outcome = virtual_workers.train(
         learners,
         [*words, "work.data=private" if cell.is_skewed else "work.data=same"],
@@ -140,6 +149,8 @@ def together(cell: Cell, lr: float, seed: int, words: list[str]) -> Result:
         is_divided=True,
         bottlenecks=cell.bottlenecks,
         merges_whole=False,
+        deaths=cell.deaths,
+        before_step=tell_mixing,
         pieces=cell.pieces,
         **({"dense_from": 0} if cell.bits > cell.workers else {}),  # as a large model
     )

@@ -40,8 +40,7 @@ SCRIPT = str(HERE.parent / "race/script.py")
 DECENT = sys.executable, "-m", "decent"
 WORKERS = 4
 SEEDS = 1, 2, 3
-WIDTHS = {2: 112, 20: 256}
-"""of the model, by the link's Mbit/s"""
+LINKS_MBPS = 2, 20
 LIMIT_S = 600
 
 
@@ -97,6 +96,8 @@ def _listed(losses: list[float]) -> str:
 def count_bytes(averaging: str, mbps: int, is_shared: bool, home: Path) -> tuple[float, int]:
     """Return the kernel's count of bytes divided by the payloads, and the repeated chunks."""
     environment = os.environ | {"DECENT_TOKEN": secrets.token_hex(16), "OMP_NUM_THREADS": "1"}
+    uplink_bps = mbps * 10**6 // (WORKERS if is_shared else 1)
+    values = uplink_bps // (WORKERS - 1)  # so that one bit for each peer and step fills the link
     with uplinks.emulate(WORKERS, Uplink(mbps)) as bed:
         hosts = bed.names[:1] if is_shared else bed.names
         if is_shared:
@@ -107,7 +108,7 @@ def count_bytes(averaging: str, mbps: int, is_shared: bool, home: Path) -> tuple
         else:
             command = [*DECENT, "worker", "--place", "{me}", "-n", "{n}", "--averaging", averaging]
             command += ["--rendezvous", f"{{first}}:{uplinks.RENDEZVOUS_PORT}"]
-        command += ["-o", str(home / "{me}"), *script(WIDTHS[mbps], 12, 1, 1.0)]
+        command += ["-o", str(home / "{me}"), str(HERE / "wide_script.py"), str(values)]
         options = {"env": environment, "stdout": subprocess.DEVNULL}
         processes = [bed.start(me, command, **options) for me in range(len(hosts))]
         if any(each.wait(LIMIT_S) for each in processes):
@@ -129,7 +130,7 @@ def compare_bytes(link: str, home: Path) -> Iterator[Row]:
     for averaging in DEFAULTS:
         row: Row = {"method": averaging}
         repeated = 0
-        for mbps in WIDTHS:
+        for mbps in LINKS_MBPS:
             folder = home / f"{averaging}-{mbps}-{link}"
             ratio, chunks = count_bytes(averaging, mbps, link == "shared", folder)
             row[f"{mbps} Mbit/s"] = f"{ratio:.2f}"
