@@ -111,6 +111,8 @@ class Limits:
     """whether workers that are not all connected may keep a list of the members"""
     finds_slow_edges: bool = True
     """whether the trees of a mean avoid edges with long round trips"""
+    rounds_lone_merge: bool = True
+    """whether the merge has 16 bits if it comes before the first of the periodic means"""
     wait: float | None = 0.0
     """the share of the time that steps may wait for exchanges; None lets `step_wait` choose"""
 

@@ -63,3 +63,8 @@ def test_a_merge_crosses_between_two_sites_twice(method: str, is_distant: bool) 
         and message.src // 4 != message.dst // 4
     )
     assert {*crossings.values()} == {2}
+
+
+def test_a_merge_before_the_first_mean_has_16_bits() -> None:
+    run = LinkedRun("averaging=diloco", "schedule.every=1000").run()
+    assert sum(each.nbytes for each in run.network.packets) == 2 * 3 * 2 * VALUES

@@ -275,13 +275,16 @@ class PeriodicAveraging(AllReduceRounds):
     def _encoding_of_merge(self) -> Encoding:
         """Return the final merge's compression: deltas to the last global average, if any."""
         self._latest.clear()
+        for_differences, for_values = self.codec.for_means
         if len(self._common) < self.parts:
+            may_round = self.context.limits.rounds_lone_merge and not self._is_on_one_machine()
+            if may_round and self._sends_differences and self.changes is not None:
+                return Encoding(for_values=for_values, max_error=MERGE_ERROR)  # as a first mean
             return Encoding()
         reference = np.empty_like(self.slots.array[0])
         for number in range(self.parts):
             out = reference[self._span_of_part(number)]
             copy_in_slices(self._common.pop(number), self.context.keep_alive, out)
-        for_differences, _ = self.codec.for_means
         return Encoding(for_differences, reference=reference, max_error=MERGE_ERROR)
 
     def _are_links_slow(self, time: float) -> bool:
