@@ -1,7 +1,7 @@
 """Measures over how many workers the noise of a step is averaged, before it can do harm.
 
-A gradient on a part of the batch is noisier, so clipping has to allow it a larger norm. That only
-pays while exchanges soon take the noise out again (see experiments/methods).
+A gradient on a part of the batch is noisier, so Adam and clipping shorten its step. To make up for
+that only pays while exchanges soon take the noise out again (see experiments/methods).
 """
 
 from __future__ import annotations

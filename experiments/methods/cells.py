@@ -121,9 +121,8 @@ class PartLearner(Learner):
         return rows[self._me :: self._cell.workers]
 
     def _apply_gradients(self) -> None:
-        share = 1 / self._cell.workers if self._cell.is_corrected else 1.0
-        limit = self._norm.factor(max(share, 1 / self.mixed_workers))
-        clip_grad_norm_(self.model.parameters(), limit, foreach=True)
+        share = 1 / min(self._cell.workers, self.mixed_workers) if self._cell.is_corrected else 1.0
+        clip_grad_norm_(self.model.parameters(), self._norm.factor(share), foreach=True)
         self._norm.on_step()
         if self._step_size:
             self.optimizer.param_groups[0]["lr"] *= self._step_size.factor

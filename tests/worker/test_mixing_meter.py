@@ -1,4 +1,4 @@
-"""The correction of clipping counts as many workers as the links mix in time."""
+"""The corrections of Adam and clipping count as many workers as the links mix in time."""
 
 from __future__ import annotations
 

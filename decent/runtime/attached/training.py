@@ -251,9 +251,13 @@ class ScriptTraining:
         self._norm = self._norm or GradientNorm(self.optimizers)
         current = self._loaders.current
         share = current.cut.size / current.cut.whole if current else 1.0
+        share *= self._own_batches
+        return self._norm.factor(self._mixed_share(share) if for_limit else share)
+
+    def _mixed_share(self, share: float) -> float:
+        """Return this worker's `share` of the samples whose noise is averaged in time."""
         session = self.gossip.peer_session
-        least = 1 / session.mixed_workers if for_limit and session else 0.0
-        return self._norm.factor(max(least, share * self._own_batches))
+        return max(share, 1 / session.mixed_workers) if session else share
 
     def before_step(self) -> None:
         """Prepare the model for a step of an optimizer."""
@@ -447,6 +451,8 @@ class ScriptTraining:
         if self.split_mode is SplitMode.NOTHING:  # as under torchrun, the batch is that of all
             others = sum(each.trains for each in self._positions.peers.values())
             share /= 1 + others if self.gossip.keeps_in_step else self._world.n
+        else:
+            share = self._mixed_share(share)
         self._step_size.on_step(share)
         return self._step_size.factor * self._lr_ratio()
 
