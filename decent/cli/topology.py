@@ -59,7 +59,7 @@ def show(
 ) -> None:
     """Show a topology: a family of graphs such as ring, an included topology, or a file.
 
-    A file may be TOML, GraphML, node-link JSON, an edge list or an adjacency matrix.
+    A file may be TOML, GraphML, GML, node-link JSON, an edge list or an adjacency matrix.
 
     With --parameters, also show how long an exchange of such a model takes, and which rate its
     links allow.

@@ -27,7 +27,7 @@ and edges. Other attributes are ignored, except `weight`, networkx's name for th
 numbered in the order of the nodes. Labels that differ from these numbers become names. networkx is
 imported when it is needed.
 
-Edge lists and adjacency matrices are only read: see `decent.topology.tables`.
+GML is only read, as are edge lists and adjacency matrices: see `decent.topology.tables`.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ from decent.files import limits, text_files
 from decent.files.text_files import normalise_text
 from decent.files.writing import write_atomic
 from decent.inputs import finder, toml, validation
+from decent.topology import maps
 from decent.topology import tables as table_files
 from decent.topology.edges import LINK_KEYS, Edge, check_size
 from decent.topology.families import FAMILIES, build, family
@@ -74,25 +75,25 @@ def get(name: str, n: int | None = None, seed: int = 0, **options: Any) -> Topol
 
 
 def load(path_or_name: str | Path) -> Topology:
-    """Return the topology in a file: TOML, GraphML, JSON, an edge list or an adjacency matrix.
+    """Return the topology in a file: TOML, GraphML, GML, JSON, an edge list or a matrix.
 
     A name stands for a topology that comes with decent: ``load("ring16")``. Raises TopologyError,
     which names the file.
     """
     path = finder.find_file("topology", path_or_name, "topologies", TopologyError)
     suffix = path.suffix.lower()
-    if suffix not in (*FORMS, *table_files.SUFFIXES):
+    if suffix not in (*READERS, *table_files.SUFFIXES):
         raise TopologyError(
             f"{path} is not a topology file: its name has to end in one of "
-            f"{', '.join([*FORMS, *table_files.SUFFIXES])}",
-            remedy="rename it, or save a spreadsheet as CSV",
+            f"{', '.join([*READERS, *table_files.SUFFIXES])}",
+            remedy="save it in one of these formats, a spreadsheet as CSV",
         )
-    form = FORMS.get(suffix)
+    kind, read = READERS.get(suffix, ("an edge list or a matrix", None))
     try:
-        if form is None:
+        if read is None:
             limits.check_file_size(path, MAX_TABLE_BYTES)
             return from_networkx(table_files.read(path))
-        return form.read(limits.read_bytes(path, MAX_BYTES))
+        return read(limits.read_bytes(path, MAX_BYTES))
     except OSError as error:
         raise TopologyError(f"{path}: {error.strerror}", remedy="check the path") from None
     except NewerFormat as error:
@@ -100,7 +101,6 @@ def load(path_or_name: str | Path) -> Topology:
     except InputError as error:
         raise TopologyError(f"{path}: {error.message}", error.expected, error.remedy) from None
     except Exception as error:  # parsers raise errors of many types for a broken file
-        kind = form.name if form else "an edge list or a matrix"
         raise TopologyError(
             f"{path} is not readable as {kind} ({type(error).__name__}: {error})",
             remedy="correct the file, or write it again",
@@ -330,6 +330,7 @@ def from_networkx(graph: networkx.Graph) -> Topology:
             "the graph is directed, but exchanges go both ways",
             remedy="convert it first: graph.to_undirected()",
         )
+    graph = maps.simplified(graph)
     numbers = {label: i for i, label in enumerate(graph)}
     named = any(
         str(label) != str(i) or "name" in graph.nodes[label] for label, i in numbers.items()
@@ -397,6 +398,10 @@ def from_graphml(data: bytes) -> Topology:
     return from_networkx(graph)
 
 
+def _from_gml(data: bytes) -> Topology:
+    return from_networkx(maps.parse_gml(text_files.decode(data)))
+
+
 def to_graphml(topology: Topology) -> bytes:
     """Return the text of a GraphML file."""
     import networkx
@@ -453,3 +458,5 @@ FORMS = {
     ".graphml": _FileFormat("GraphML", from_graphml, to_graphml),
     ".json": _FileFormat("node-link JSON", from_json, to_json),
 }
+READERS = {suffix: (each.name, each.read) for suffix, each in FORMS.items()}
+READERS[".gml"] = "GML", _from_gml

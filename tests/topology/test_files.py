@@ -221,8 +221,6 @@ def test_labels_of_any_kind_become_names_in_file_order(tmp_path: Path) -> None:
 def test_graphs_that_are_no_topologies_are_refused() -> None:
     with pytest.raises(TopologyError, match="to_undirected"):
         from_networkx(nx.DiGraph([(0, 1)]))
-    with pytest.raises(TopologyError, match=r"given twice"):
-        from_networkx(nx.MultiGraph([(0, 1), (0, 1)]))
     fast = nx.Graph()
     fast.add_edge(0, 1, rate="fast")
     with pytest.raises(TopologyError, match=r"edge\[0\]\.rate = 'fast'"):

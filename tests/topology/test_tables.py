@@ -16,7 +16,10 @@ from decent.config import from_dict
 from decent.errors import InputWarning, TopologyError
 from decent.topology import Topology, get, load
 
-pytestmark = pytest.mark.filterwarnings("error::decent.errors.InputWarning")
+pytestmark = pytest.mark.filterwarnings(
+    "error::decent.errors.InputWarning",
+    "ignore:.*may be pandas' default header",  # if the first edge is 0,1
+)
 Writer = Callable[[nx.Graph, Path], object]
 
 

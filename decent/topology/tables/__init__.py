@@ -13,14 +13,26 @@ from typing import TYPE_CHECKING
 
 from decent.errors import InputWarning, TopologyError
 from decent.files import text_files
-from decent.topology.tables import cells, lists, matrices
+from decent.topology.tables import cells, lists, matrices, sparse
 from decent.topology.tables.cells import Table
 from decent.topology.tables.graph import FileGraph
+from decent.topology.tables.latencies import Latencies, latencies_in
 
 if TYPE_CHECKING:
     import networkx
 
-SUFFIXES = (".csv", ".tsv", ".txt", ".dat", ".edgelist", ".edges", ".adjlist", ".npy")
+SUFFIXES = (
+    ".csv",
+    ".tsv",
+    ".txt",
+    ".dat",
+    ".edgelist",
+    ".edges",
+    ".adjlist",
+    ".npy",
+    ".npz",
+    ".mtx",
+)
 ADJACENCY_LIST_HEADER = re.compile(r"^# GMT \w{3} \w{3} ", re.MULTILINE)
 """the comment that networkx's write_adjlist puts at the top"""
 
@@ -38,38 +50,54 @@ def read(path: Path) -> networkx.Graph:
 def _read_graph(path: Path) -> FileGraph:
     suffix = path.suffix.lower()
     if suffix == ".npy":
-        return _read_list_or_matrix(cells.from_array(path))
+        return _read_list_or_matrix(cells.from_array(path), _latencies_by_name(path))
+    if suffix == ".npz":
+        return sparse.read_npz(path)
     text = text_files.read(path)
+    if suffix == ".mtx" or text.lstrip().startswith(sparse.BANNER):
+        return sparse.read_matrix_market(text)
     if suffix == ".adjlist" or ADJACENCY_LIST_HEADER.search(text):
         return lists.read_adjacency_list(cells.from_text(text, ragged=True))
     table = cells.from_text(text)
+    if counted := lists.without_counts(table):
+        return lists.read_edge_list(counted)
     if suffix in (".edgelist", ".edges"):
         return lists.read_edge_list(table)
-    return _read_list_or_matrix(table)
+    top = table.filled[0]
+    headings = [top.cell(0), *text.split("\n")[: top.line - 1]]
+    if any(top.cell(0) in row.cells for row in table.filled[1:]):  # it is a worker
+        del headings[0]
+    latencies = next(filter(None, map(latencies_in, headings)), _latencies_by_name(path))
+    return _read_list_or_matrix(table, latencies)
 
 
-def _read_list_or_matrix(table: Table) -> FileGraph:
+def _latencies_by_name(path: Path) -> Latencies | None:
+    """Return what the name of a file says. "us" is more likely a country there than a unit."""
+    return latencies_in(path.stem.upper())
+
+
+def _read_list_or_matrix(table: Table, latencies: Latencies | None) -> FileGraph:
     """Read a table as what its header, its labels or its shape show it to be."""
     if any(row.attributes is not None for row in table.rows):
         return lists.read_edge_list(table)
     matrix = matrices.find_with_labels(table)
-    if matrix is None and lists.has_named_ends(table):
+    if matrix is None and lists.has_header(table):
         return lists.read_edge_list(table)
     matrix = matrix or matrices.find_triangle_of_blanks(table)
     if matrix is not None:
-        return matrix.to_graph()
+        return matrix.to_graph(latencies)
     matrix = matrices.find_by_shape(table)
     if matrix is None:
-        return lists.read_edge_list(table)
+        return lists.read_edge_list(table, latencies)
     if table.width > 3 or not lists.has_names_at_ends(table):
-        return matrix.to_graph()
+        return matrix.to_graph(latencies)
 
     # Up to four rows of two or three cells may be either.
     is_list = lists.is_plain_edge_list(table)
     if is_list and not (matrix.has_constant_diagonal and matrix.asymmetry() is None):
-        return lists.read_edge_list(table)
+        return lists.read_edge_list(table, latencies)
     if not is_list and matrix.has_constant_diagonal:
-        return matrix.to_graph()
+        return matrix.to_graph(latencies)
     raise TopologyError(
         "this small table may be an edge list or an adjacency matrix",
         remedy='put the header "source, target, weight" above an edge list, or names in the first '

@@ -33,6 +33,10 @@ class FileGraph:
         """Add the edge in a line. It may be listed once in each direction, with the same values."""
         self.workers[a] = None
         self.workers[b] = None
+        back = self.edges.get((b, a), {})
+        if "round_trip_ms" in back and "round_trip_ms" in attributes:  # measurements differ
+            back["round_trip_ms"] = (back["round_trip_ms"] + attributes["round_trip_ms"]) / 2
+            attributes = attributes | {"round_trip_ms": back["round_trip_ms"]}
         if a == b:
             self.loops.append(a)
         elif (a, b) in self.edges:

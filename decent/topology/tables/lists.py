@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from typing import NamedTuple
 
 from decent.errors import TopologyError
 from decent.topology.edges import LINK_KEYS
 from decent.topology.tables.cells import FORMS, Row, Table, is_name, is_word, name, number
 from decent.topology.tables.graph import Attributes, FileGraph
+from decent.topology.tables.latencies import Latencies, latencies_in
 
 ENDS = (("source", "target"), ("from", "to"), ("src", "dst"))
 """headers of the two columns that name the workers"""
+COUNTED = ["0", "1"], ["0", "1", "2"]
+"""the header that pandas writes for columns without names"""
 KEYS = ("weight", "rate", *LINK_KEYS)
 HEADING = re.compile(r"(?!(?:nan|inf|none|null|na|true|false)$)[^\W\d].*", re.IGNORECASE)
 """a cell that may head a column: it starts with a letter, and is not a value"""
@@ -28,9 +32,25 @@ class _Columns(NamedTuple):
     rows: list[Row]
 
 
-def has_named_ends(table: Table) -> bool:
-    """Return whether the table has a header such as "source, target"."""
-    return _find_named_ends(table) is not None
+def has_header(table: Table) -> bool:
+    """Return whether the table has a header such as "source, target", or pandas' default one."""
+    return (_find_named_ends(table) or _find_default_header(table)) is not None
+
+
+def without_counts(table: Table) -> Table | None:
+    """Return the edges below a first line that counts the workers, and perhaps the edges."""
+    top, *rest = table.filled
+    workers = {name(row.cell(column)) for row in rest for column in (0, 1)}
+    counts = [cell for cell in top.cells if cell]
+    if (
+        not rest
+        or not all(map(str.isdecimal, workers))
+        or len({len(row.cells) for row in rest}) > 1
+    ):
+        return None
+    is_count = counts == [str(len(workers))] and table.width <= 3
+    are_counts = counts == [str(len(workers)), str(len(rest))] and workers.isdisjoint(counts)
+    return replace(table, rows=rest) if is_count or are_counts else None
 
 
 def has_names_at_ends(table: Table) -> bool:
@@ -51,10 +71,21 @@ def is_plain_edge_list(table: Table) -> bool:
     return not (graph.loops or repeats or 0 in weights)
 
 
-def read_edge_list(table: Table) -> FileGraph:
-    """Return the graph of a table that has one edge in each row."""
+def read_edge_list(table: Table, latencies: Latencies | None = None) -> FileGraph:
+    """Return the graph of a table with an edge in each row. Its numbers may be `latencies`."""
     header, first, second, rows = _find_columns(table)
     graph = FileGraph()
+    if latencies and table.width == 3 and rows[0] is table.filled[0]:
+        header = [*header[:2], "round_trip_ms"]
+    else:
+        header, latencies = _with_latency_column(header)
+    if latencies:
+        graph.notes.append(latencies.note)
+    if _may_be_default_header(table) and rows[0] is table.filled[0]:
+        graph.notes.append(
+            "the first row is read as an edge, but may be pandas' default header. To be sure, "
+            'begin the file with the header "source,target"'
+        )
     ignored: dict[str, None] = {}
     weighted = False
     for row in rows:
@@ -69,6 +100,8 @@ def read_edge_list(table: Table) -> FileGraph:
         values = dict(zip(header, row.cells, strict=False))
         values.update(ATTRIBUTE.findall(row.attributes or ""))
         attributes = _read_attributes(row, values)
+        if latencies and "round_trip_ms" in attributes:
+            attributes["round_trip_ms"] = latencies.round_trip_ms(attributes["round_trip_ms"])
         weighted = weighted or "weight" in attributes or "rate" in attributes
         for key in values.keys() - {*KEYS, header[first], header[second], "", "unnamed: 0"}:
             if number(values[key]) is not None:
@@ -80,6 +113,14 @@ def read_edge_list(table: Table) -> FileGraph:
             'numbers as relative rates, call them "weight"'
         )
     return graph
+
+
+def _with_latency_column(header: list[str]) -> tuple[list[str], Latencies | None]:
+    """Rename a column such as "latency (ms)" to its key, and return what its numbers mean."""
+    for cell in header:
+        if "round_trip_ms" not in header and (latencies := latencies_in(cell)):
+            return ["round_trip_ms" if each == cell else each for each in header], latencies
+    return header, None
 
 
 def _read_attributes(row: Row, values: dict[str, str]) -> Attributes:
@@ -103,7 +144,7 @@ def _read_attributes(row: Row, values: dict[str, str]) -> Attributes:
 
 def _find_columns(table: Table) -> _Columns:
     """Return the columns that the header names; without one: two workers and a weight."""
-    named = _find_named_ends(table)
+    named = _find_named_ends(table) or _find_default_header(table)
     if named is not None:
         return named
     top, *rest = table.filled
@@ -116,6 +157,26 @@ def _find_columns(table: Table) -> _Columns:
         if (above_numbers or above_weights) and len(top.cells) <= first + 3:
             return _Columns([cell.lower() for cell in top.cells], first, first + 1, rest)
     return _Columns(["source", "target", "weight"], 0, 1, table.filled)
+
+
+def _may_be_default_header(table: Table) -> bool:
+    """Return whether the first row counts the columns, as that of a data frame without names."""
+    top, *rest = table.filled
+    return bool(table.delimiter and rest) and top.attributes is None and top.cells in COUNTED
+
+
+def _find_default_header(table: Table) -> _Columns | None:
+    """Return the columns if the first row counts them, and cannot be an edge."""
+    top, *rest = table.filled
+    header = ["source", "target", "weight"]
+    if not top.cell(0) and top.cells[1:] in COUNTED:
+        has_index = [row.cell(0) for row in rest] == [*map(str, range(len(rest)))]
+        return _Columns(["", *header], 1, 2, rest) if rest and has_index else None
+    if not _may_be_default_header(table) or len(rest) <= table.width:  # it may be a matrix
+        return None
+    edges = {(name(row.cell(0)), name(row.cell(1))) for row in rest}
+    is_apart = {"0", "1"}.isdisjoint(end for edge in edges for end in edge)
+    return _Columns(header, 0, 1, rest) if is_apart or ("0", "1") in edges else None
 
 
 def _find_named_ends(table: Table) -> _Columns | None:

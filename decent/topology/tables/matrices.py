@@ -6,11 +6,13 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from statistics import fmean
 
 from decent.errors import TopologyError
 from decent.topology.edges import Edge
 from decent.topology.tables.cells import FORMS, Row, Table, is_name, is_word, name, number
 from decent.topology.tables.graph import FileGraph
+from decent.topology.tables.latencies import Latencies
 
 ZERO = ("", "-", "–")
 """cells that stand for 0"""
@@ -57,20 +59,34 @@ class Matrix:
                 return i, j
         return None
 
-    def to_graph(self) -> FileGraph:
-        """Return the graph. Raises TopologyError unless the matrix is symmetric or triangular."""
+    def to_graph(self, latencies: Latencies | None = None) -> FileGraph:
+        """Return the graph. Raises TopologyError unless weights are symmetric or triangular."""
+        if latencies:
+            return self._with_latencies(latencies)
         if (entry := self.asymmetry()) is not None:
             i, j = entry
             raise TopologyError(
                 f"the matrix is not symmetric: line {self.rows[i].line} has {self.entries[i, j]:g} "
                 f"from worker {self.names[i]} to {self.names[j]}, but the way back has "
                 f"{self.entries.get((j, i), 0):g}",
-                remedy="exchanges go both ways, so make it symmetric, or fill only one triangle",
+                remedy="exchanges go both ways, so make it symmetric, or fill only one triangle. "
+                'If these are latencies, begin the file with the line "# latency (ms)"',
             )
         graph = FileGraph(dict.fromkeys(self.names), notes=self.notes)
         for (i, j), value in self.entries.items():
             if i <= j or (j, i) not in self.entries:
                 graph.add_edge(self.rows[i].line, self.names[i], self.names[j], {"weight": value})
+        return graph
+
+    def _with_latencies(self, latencies: Latencies) -> FileGraph:
+        note = latencies.note
+        if self.asymmetry():
+            note += ". A link has the mean of its two directions"
+        graph = FileGraph(dict.fromkeys(self.names), notes=[*self.notes, note])
+        for i, j in sorted({(min(pair), max(pair)) for pair in self.entries if pair[0] != pair[1]}):
+            mean = fmean(self.entries[pair] for pair in ((i, j), (j, i)) if pair in self.entries)
+            link = {"round_trip_ms": latencies.round_trip_ms(mean)}
+            graph.add_edge(self.rows[i].line, self.names[i], self.names[j], link)
         return graph
 
 

@@ -1,0 +1,66 @@
+"""Turn the map of a network, as the Topology Zoo has them, into a simple graph with names."""
+
+from __future__ import annotations
+
+import re
+import warnings
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+from decent.errors import InputWarning
+
+if TYPE_CHECKING:
+    import networkx
+
+SUMMED = "weight", "rate", "bandwidth_mbps"
+
+
+def parse_gml(text: str) -> networkx.Graph:
+    """Return the graph in a GML text. Many files have parallel links without declaring them."""
+    import networkx
+
+    declared = re.sub(r"\bgraph\s*\[", r"\g<0> multigraph 1 ", text, count=1)
+    return networkx.parse_gml(declared, label=None)
+
+
+def simplified(graph: networkx.Graph) -> networkx.Graph:
+    """Return an undirected `graph` without loops and parallel links, and with labels as names."""
+    import networkx
+
+    simple = networkx.Graph()
+    simple.graph.update(graph.graph)
+    simple.add_nodes_from(graph.nodes(data=True))
+    networkx.set_node_attributes(simple, _names_from_labels(graph), "name")
+    for a, b, link in graph.edges(data=True):
+        if a != b:
+            simple.add_edges_from([(a, b, _joined(simple.get_edge_data(a, b, {}), link))])
+    if fewer := graph.number_of_edges() - simple.number_of_edges():
+        warnings.warn(
+            f"{fewer} of the graph's {graph.number_of_edges()} links are loops, which are ignored, "
+            "or parallel to another, with which they become one edge",
+            InputWarning,
+            stacklevel=1,
+        )
+    return simple
+
+
+def _joined(one: dict[str, Any], other: dict[str, Any]) -> dict[str, Any]:
+    """Return the attributes of two parallel links together."""
+    both = one.keys() & other.keys()
+    link = other | one | {key: one[key] + other[key] for key in SUMMED if key in both}
+    if "round_trip_ms" in both:
+        link["round_trip_ms"] = min(one["round_trip_ms"], other["round_trip_ms"])
+    return link
+
+
+def _names_from_labels(graph: networkx.Graph) -> dict[Any, str]:
+    """Return the nodes' labels, unless they have names. Equal labels get the id of their node."""
+    labels = {node: str(each.get("label", node)).strip() for node, each in graph.nodes(data=True)}
+    has_names = any("name" in each for each in graph.nodes.values())
+    if has_names or all(label == str(node) for node, label in labels.items()):
+        return {}
+    counts = Counter(labels.values())
+    return {
+        node: label if label and counts[label] == 1 else f"{label} ({node})".strip()
+        for node, label in labels.items()
+    }

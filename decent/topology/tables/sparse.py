@@ -1,0 +1,56 @@
+"""Read adjacency matrices in the formats of SciPy: Matrix Market and .npz."""
+
+from __future__ import annotations
+
+import io
+import zipfile
+from pathlib import Path
+from typing import Any
+
+from decent.errors import TopologyError
+from decent.topology.edges import MAX_EDGES, check_size
+from decent.topology.tables.graph import FileGraph
+
+BANNER = "%%MatrixMarket"
+ENTRY_BYTES = 24
+
+
+def read_matrix_market(text: str) -> FileGraph:
+    from scipy.io import mminfo, mmread
+
+    data = (text.strip() + "\n").encode()
+    rows, _, entries, *_ = mminfo(io.BytesIO(data))
+    check_size(rows, entries // 2)
+    return _as_graph(mmread(io.BytesIO(data)))
+
+
+def read_npz(path: Path) -> FileGraph:
+    """Read a file of `scipy.sparse.save_npz`. Pickled objects are never loaded."""
+    from scipy.sparse import load_npz
+
+    with zipfile.ZipFile(path) as archive:
+        if sum(each.file_size for each in archive.infolist()) > ENTRY_BYTES * MAX_EDGES:
+            raise TopologyError("the matrix is too large", remedy="use a graph with fewer edges")
+    matrix = load_npz(path)
+    if hasattr(matrix, "check_format"):  # converting trusts its indices
+        matrix.check_format(full_check=True)
+    return _as_graph(matrix)
+
+
+def _as_graph(matrix: Any) -> FileGraph:
+    from scipy.sparse import coo_array
+
+    rows, columns = matrix.shape
+    if rows != columns or matrix.dtype.kind not in "biuf":
+        raise TopologyError(
+            f"the matrix has the shape {matrix.shape} and the type {matrix.dtype}",
+            remedy="give a square matrix of real numbers",
+        )
+    check_size(rows)
+    entries = coo_array(matrix)
+    entries.sum_duplicates()
+    entries.eliminate_zeros()
+    graph = FileGraph(dict.fromkeys(map(str, range(rows))))
+    for i, j, value in zip(entries.row, entries.col, entries.data, strict=True):
+        graph.add_edge(i + 1, str(i), str(j), {"weight": float(value)})
+    return graph
