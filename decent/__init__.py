@@ -20,6 +20,7 @@ _HOMES = {
     "View": "decent.schedule",
     "DecentError": "decent.errors",
     "run": "decent.execution",
+    "run_sweep": "decent.sweep.call",
     "world": "decent.runtime.world:here",
     "shard": "decent.runtime.training_process.sharding",
     "dirichlet_split": "decent.learning.shards",
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from decent.runtime.training_process.sharding import shard as shard
     from decent.runtime.world import here as here
     from decent.schedule import View as View
+    from decent.sweep.call import run_sweep as run_sweep
     from decent.topology import Topology as Topology
 
     world = here

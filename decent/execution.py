@@ -28,7 +28,8 @@ import msgspec
 from decent import config as configs
 from decent import launcher, observe, simulation
 from decent.config import Config, overrides
-from decent.errors import ConfigError, describe_exception
+from decent.config.objects import with_names
+from decent.errors import ConfigError, DecentError, describe_exception
 from decent.files import digests
 from decent.files.machines import read_machines
 from decent.files.outputs import OutputFolder, check_folder, new_folder
@@ -41,6 +42,7 @@ from decent.inputs.script import IN_WORKER, NONE, SUFFIXES, Script
 from decent.launcher import alone, secret_arguments
 from decent.launcher import resume as resuming
 from decent.observe import harm
+from decent.observe.curves import Curve
 from decent.simulation import unused
 from decent.topology import Topology
 
@@ -115,6 +117,13 @@ class Result:
         path = RunFolder(self.folder).merged
         return path if path.exists() else None
 
+    @property
+    def curves(self) -> dict[str, Curve]:
+        """What the run has measured, by name. A curve has `steps`, `values` and `costs`."""
+        from decent.observe.report.groups import MeasuredRun  # late: it imports the audit
+
+        return MeasuredRun(self.folder).curves
+
 
 def run(
     config: configs.Source | Config = None,
@@ -127,12 +136,17 @@ def run(
     compare: bool = False,
     resume: str | Path | None = None,
     on_status: OnStatus | None = None,
+    task: Any = None,
+    schedule: Any = None,
+    topology: Any = None,
 ) -> Result:
     """Train the workers of a run, as `decent launch` does, and return its result.
 
     `config` is the name or the file of a configuration, a pair of both, its tables, a `Config`, or
     the file of a script or notebook; by default the task "digits". A script gets the `arguments`.
     `settings` change keys of the configuration: {"topology.rate": 0.1} or ["topology.rate=0.1"].
+    `task`, `schedule` and `topology` are such keys too. They may be names or objects, such as a
+    class, a generator function and a graph of NetworkX; so may a method or a compressor.
 
     `out` is the folder for the results, which must be new or empty; by default runs/NAME-TIME.
     `simulate` trains in virtual time in this process, like `decent simulate`. `compare` adds the
@@ -149,7 +163,13 @@ def run(
             "decent.run() was called in a worker of a run",
             remedy="put the script or the task that workers run into a file of its own",
         )
-    words = _settings_as_strings(settings)
+    chosen = _settings_as_strings({"task": task, "schedule": schedule, "topology": topology})
+    settings = [*chosen, *_settings_as_strings(settings)]
+    words = [*settings]
+    if isinstance(config, Mapping):
+        config = with_names(config)
+    elif not isinstance(config, str | Path | tuple | Config | None):
+        raise ConfigError(f"{config!r} is no configuration", remedy="give a task as task=…")
     if workers is not None:
         words.append(f"workers={workers}")
     real = not simulate
@@ -157,7 +177,7 @@ def run(
     if resume is None:
         plan = make_plan(config, words, arguments=arguments, out=out, real=real, scripts=real)
     elif config is None and out is None and not arguments:
-        plan = plan_to_resume(Path(resume), _settings_as_strings(settings) if real else words)
+        plan = plan_to_resume(Path(resume), settings if real else words)
         engine = partial(engine, resume=_prepare_resuming(plan, words, real, workers))
     else:
         raise ConfigError(
@@ -210,7 +230,7 @@ def _ignore_statuses(statuses: list[Status]) -> None:
 def _settings_as_strings(settings: Mapping[str, Any] | Iterable[str]) -> list[str]:
     """Return the `settings` of `run` as KEY=VALUE."""
     if isinstance(settings, Mapping):
-        return overrides.format_overrides(settings)
+        return overrides.format_overrides(with_names(settings))
     return [settings] if isinstance(settings, str) else [*settings]
 
 
@@ -252,7 +272,11 @@ def make_plan(
     settings = [*settings]
     task_options = partial(_task_options, settings)
     config = configs.load(source, settings, script, task_options, chosen_by_user)
-    keys_of_user = unused.set_by_user(config, _included_configuration(source))
+    included = _included_configuration(source)
+    if real and included.method.name == "ideal":  # which only says how it is simulated
+        settings.insert(0, "method.name=network")
+        config = configs.load(source, settings, script, task_options, chosen_by_user)
+    keys_of_user = unused.set_by_user(config, included)
     if config.simulation.churn and not real:
         workers = read_churn(Path(config.simulation.churn)).workers
         if "workers" in keys_of_user and config.workers != workers:
@@ -411,6 +435,7 @@ def _write_summary(
     comparison: dict[str, dict[str, Any]] | None = None,
 ) -> Result:
     """Write the summary, and return the result. A summary that cannot be written is a fault."""
+    comparison = (comparison or {}) | _ideal_simulation(plan, outcome) or None
     summary = observe.summarise(plan.config, plan.topology, outcome, comparison)
     summary["notices"][:0] = plan.unused_notices(outcome)
     if harmful := harm.find_harmful_machine(read_machines(folder)):
@@ -425,6 +450,27 @@ def _write_summary(
         summary["faults"].append({"worker": None, "at_s": None, "what": what})
     failed = observe.has_failed(summary, plan.config.runtime.min_workers)
     return Result(folder, summary, not failed and not summary["interrupted"], outcome)
+
+
+def _ideal_simulation(plan: Plan, outcome: Outcome) -> dict[str, dict[str, Any]]:
+    """Return what a real run of DADAO would have reached if exchanges took no time."""
+    config = plan.config
+    is_dadao = config.dynamics.name == "dadao" and config.method.name == "network"
+    has_optimum = "distance" in (outcome.get("merged") or {}) and not config.script.is_set
+    if not (is_dadao and has_optimum and "virtual_s" not in outcome):
+        return {}
+    try:
+        exact = configs.ExchangeTable(codec="exact")
+        ideal = msgspec.structs.replace(config, method=configs.Method(name="ideal"), exchange=exact)
+        curve = simulation.simulate(ideal)["curve"]
+    except DecentError:  # such as for a schedule that reacts
+        return {}
+    if "distance" not in curve[-1]:  # the task has no objective, but a metric of that name
+        return {}
+    distances = [point["distance"] for point in curve]
+    steps = [point["gradients"] for point in curve]
+    last = {"distance": distances[-1]}
+    return {"ideal": {"steps": steps, "distance": distances, "local_mean": last}}
 
 
 def add_comparison(plan: Plan, result: Result, on_status: OnStatus | None = None) -> Result:
@@ -448,8 +494,9 @@ def add_comparison(plan: Plan, result: Result, on_status: OnStatus | None = None
 
 
 def took_long_enough_for_report(result: Result) -> bool:
-    """Return whether the run lasted at least REPORT_AFTER_S seconds, and so gets a report."""
-    return (result.summary["wall_s"] or 0.0) >= REPORT_AFTER_S
+    """Return whether the run gets a report: after REPORT_AFTER_S, or next to an ideal one."""
+    has_ideal = "ideal" in (result.summary["compare"] or {})
+    return has_ideal or (result.summary["wall_s"] or 0.0) >= REPORT_AFTER_S
 
 
 def write_report(result: Result) -> Path:

@@ -120,6 +120,14 @@ def _import_module_or_file(name: str) -> ModuleType:
         return _loaded_files[path].module
 
 
+def provide(path: Path, attribute: str, value: Any) -> None:
+    """Let a file stand for an object that this process has already, without running the file."""
+    module = ModuleType(path.stem)
+    setattr(module, attribute, value)
+    with _loading:
+        _loaded_files[path.resolve()] = _LoadedFile(path.read_bytes(), module)
+
+
 def _run_file(path: Path, source: bytes) -> ModuleType:
     """Run the `source` of a file as a new module, under a name that no other module has."""
     name = f"decent_plugin_{path.stem}"

@@ -74,19 +74,23 @@ class Sweep:
 def read_sweep_file(path: Path) -> Sweep:
     """Read and check a sweep. Raises ConfigError, which names the file and the run."""
     tables = toml.read(path)
-    home = path.resolve().parent
     try:
-        file = validation.convert(tables, SweepFile)
-        own = {key: value for key, value in file.tune.items() if key in Tune.__struct_fields__}
-        tune = validation.convert(own, Tune)
-        _check_file(file, tune)
-        with chdir(home):
-            cells = [
-                _make_cell(file, tune, case, settings, method)
-                for (case, settings), method in product(_cases(file), file.methods)
-            ]
+        return plan_sweep(tables, path.resolve().parent)
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
+
+
+def plan_sweep(tables: Settings, home: Path) -> Sweep:
+    """Check the `tables` of a sweep, whose paths are relative to `home`. Raises ConfigError."""
+    file = validation.convert(tables, SweepFile)
+    own = {key: value for key, value in file.tune.items() if key in Tune.__struct_fields__}
+    tune = validation.convert(own, Tune)
+    _check_file(file, tune)
+    with chdir(home):
+        cells = [
+            _make_cell(file, tune, case, settings, method)
+            for (case, settings), method in product(_cases(file), file.methods)
+        ]
     return Sweep(home, tune, file.seeds, cells)
 
 
@@ -98,6 +102,10 @@ def _check_file(file: SweepFile, tune: Tune) -> None:
             if not isinstance(table, dict):
                 remedy = f"write its settings below [{kind}.NAME]"
                 raise ConfigError(f"{kind}.{name} is not a table", remedy=remedy)
+            for key, inner in table.items():
+                if isinstance(inner, dict) and not key.partition(".")[0].isidentifier():
+                    remedy = f'put a name with a dot in quotes: [{kind}."{name}.{key}"]'
+                    raise ConfigError(f"{kind}.{name} has no setting {key}", remedy=remedy)
     if not file.seeds or len({*file.seeds}) < len(file.seeds):
         raise ConfigError(f"seeds = {[*file.seeds]}", "one or more different seeds")
     is_tuned = file.tune.keys() - Tune.__struct_fields__ or any(
@@ -112,6 +120,7 @@ def _check_file(file: SweepFile, tune: Tune) -> None:
 
 def _cases(file: SweepFile) -> Iterator[tuple[str, Settings]]:
     """Yield the name and the settings of each case, on each graph."""
+    stems = [Path(each).stem for each in dict.fromkeys(file.graphs)]
     for graph, case in product(dict.fromkeys(file.graphs or [""]), file.cases or [""]):
         settings = _flatten(file.cases.get(case, {}))
         if graph and {"topology", "topology.name"} & settings.keys():
@@ -119,7 +128,10 @@ def _cases(file: SweepFile) -> Iterator[tuple[str, Settings]]:
             raise ConfigError(message, remedy="remove one of them")
         if graph:
             settings["topology.name"] = graph
-        yield ", ".join(filter(None, (Path(graph).stem, case))), settings
+        name = Path(graph).stem
+        if stems.count(name) > 1:
+            name += f" {file.graphs.index(graph) + 1}"
+        yield ", ".join(filter(None, (name, case))), settings
 
 
 def _make_cell(file: SweepFile, tune: Tune, case: str, of_case: Settings, method: str) -> Cell:
@@ -130,10 +142,9 @@ def _make_cell(file: SweepFile, tune: Tune, case: str, of_case: Settings, method
     if not isinstance(own_grid, dict | None):
         raise ConfigError(f"methods.{method}.tune is not a table", remedy="write tune.KEY = [1, 2]")
     fixed = of_case | _flatten(of_method)
-    if own_grid is None:
-        grid = {key: values for key, values in _flatten(common).items() if key not in fixed}
-    else:
-        grid = _flatten(own_grid)
+    wanted, kept = (common, fixed) if own_grid is None else (own_grid, of_case)
+    set_keys = {key.removesuffix(".name") for key in kept}
+    grid = {k: v for k, v in _flatten(wanted).items() if k.removesuffix(".name") not in set_keys}
     for key, values in grid.items():
         if not isinstance(values, list) or not values:
             remedy = "[tune] also has the keys seed, metric and best"

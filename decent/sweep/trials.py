@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import ast
 import hashlib
 import json
 import os
 import shutil
-import sys
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +21,7 @@ from decent.errors import ConfigError, InputError, InputWarning, RuntimeFault
 from decent.files.records import Status
 from decent.files.writing import read_stored, write_stored
 from decent.inputs.trust import is_import_path
-from decent.version import VERSION
+from decent.sweep.code import digest_of, imported_code, installed_code
 
 FINISHED = "finished.json"
 NETWORK_COST = 4
@@ -37,6 +34,8 @@ class Finished(msgspec.Struct):
     fault: str = ""
     """how the run has diverged, if it has"""
     notices: list[str] = []
+    code: dict[str, str] = {}
+    """the digests of the user's modules that were imported, by file"""
 
 
 @dataclass(frozen=True)
@@ -89,8 +88,8 @@ def plan_trial(
         runtime = msgspec.structs.replace(config.runtime, **off)
         config = msgspec.structs.replace(config, runtime=runtime)
     tables = msgspec.to_builtins(config)
-    files = sorted(_digest(file, file.stat().st_mtime_ns) for file in {*_files_named_in(tables)})
-    identity = json.dumps([VERSION, tables, files], sort_keys=True)
+    files = sorted(map(digest_of, {*_files_named_in(tables)}))
+    identity = json.dumps([installed_code(), tables, files], sort_keys=True)
     folder = f"runs/{hashlib.sha256(identity.encode()).hexdigest()[:16]}"
     return Trial(label, replace(plan, config=config), folder, _input_warnings(caught))
 
@@ -99,43 +98,15 @@ def _input_warnings(caught: Sequence[warnings.WarningMessage]) -> list[str]:
     return [str(each.message) for each in caught if issubclass(each.category, InputWarning)]
 
 
-@cache
-def _digest(file: Path, modified_ns: int) -> str:
-    """Return the digest of a file. It is read again only after it was modified."""
-    with file.open("rb") as stream:
-        return hashlib.file_digest(stream, "sha256").hexdigest()
-
-
 def _files_named_in(value: Any) -> Iterator[Path]:
     """Yield the files that a configuration names: graphs, data, and the user's code."""
     if isinstance(value, dict | list | tuple):
         for each in value.values() if isinstance(value, dict) else value:
             yield from _files_named_in(each)
     elif isinstance(value, str) and is_import_path(value):
-        name = value.rpartition(":")[0]
-        found = [Path(name)] if name.endswith(".py") else _module_files(name, [".", *sys.path])
-        yield from _with_local_imports([file.resolve() for file in found if os.path.isfile(file)])
+        yield from _files_named_in(value.rpartition(":")[0])
     elif isinstance(value, str) and os.path.isfile(value):
         yield Path(value).resolve()
-
-
-def _module_files(name: str, folders: Sequence[str | Path]) -> list[Path]:
-    """Return the files in `folders` that may hold the module `name`. Nothing is imported."""
-    stem = name.strip(".").replace(".", "/")
-    files = [Path(folder, stem + end) for folder in folders for end in (".py", "/__init__.py")]
-    return [file.resolve() for file in files if stem and os.path.isfile(file)]
-
-
-def _with_local_imports(files: list[Path]) -> list[Path]:
-    """Add to `files` the modules that they import from their own folder or the sweep's."""
-    for file in files:  # the list grows
-        with suppress(SyntaxError, ValueError):  # the run will report it
-            for node in ast.walk(ast.parse(file.read_bytes())):
-                if isinstance(node, ast.Import | ast.ImportFrom):
-                    package = getattr(node, "module", None) or ""
-                    for name in (package, *(f"{package}.{each.name}" for each in node.names)):
-                        files += {*_module_files(name, [".", file.parent])} - {*files}
-    return files
 
 
 # in a process of the pool
@@ -153,6 +124,7 @@ def check_trial(trial: Trial, out: Path) -> None:
 
     with suppress(_Started, RuntimeFault), warnings.catch_warnings(action="ignore"):
         simulation.simulate(trial.plan.config, on_status=stop)
+    imported_code()  # before the user can change it
 
 
 def run_trial(trial: Trial, out: Path) -> None:
@@ -175,4 +147,5 @@ def run_trial(trial: Trial, out: Path) -> None:
             faults = [each["what"] for each in summary["faults"]]
             finished = Finished(faults[0] if faults else "", summary["notices"])
     finished.notices += _input_warnings(caught)
+    finished.code = imported_code()
     write_stored(folder / FINISHED, msgspec.to_builtins(finished))

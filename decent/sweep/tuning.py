@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import warnings
 from collections.abc import Callable, Sequence
@@ -20,20 +21,35 @@ from decent.observe.report.groups import (
     Selection,
     SweepRecord,
     is_sweep,
+    read_sweep,
 )
+from decent.sweep.code import changed_files
+from decent.sweep.differences import warn_of_equal_lines
 from decent.sweep.file import Candidate, Cell, Sweep
 from decent.sweep.pool import Pool
-from decent.sweep.trials import Trial, check_trial, run_trial
+from decent.sweep.trials import FINISHED, Trial, check_trial, run_trial
+from decent.system.resources import cores
+
+LOWEST = re.compile(r"(^|_)(loss|distance|consensus)$")
+"""the measures of decent that are best when they are low"""
 
 
 class SweepRun:
     """A sweep in the folder `out`, whose finished runs it reuses. `tell` shows the progress."""
 
-    def __init__(self, sweep: Sweep, out: Path, jobs: int, tell: Callable[[str], None]) -> None:
+    def __init__(
+        self, sweep: Sweep, out: Path, jobs: int | None, tell: Callable[[str], None]
+    ) -> None:
         self._sweep = sweep
         self._out = out
         self._tell = tell
-        self._pool = Pool(jobs, sweep.home, out, tell)
+        devices = {
+            each.tuning.plan.config.simulation.device
+            for cell in sweep.cells
+            for each in cell.candidates
+        }
+        self._best = sweep.tune.best
+        self._pool = Pool(jobs or (cores() if devices == {"cpu"} else 1), sweep.home, out, tell)
         self._metric = sweep.tune.metric
         self._notices: set[str] = set()
 
@@ -46,12 +62,45 @@ class SweepRun:
             self._out.mkdir(parents=True, exist_ok=True)
             with folder_lock(self._out):
                 self._write(SweepRecord())
+                self._forget_runs_of_changed_code()
                 tuned = [cell for cell in cells if len(cell.candidates) > 1]
-                self._run("tuning", [each.tuning for cell in tuned for each in cell.candidates])
+                trials = [each.tuning for cell in tuned for each in cell.candidates]
+                self._run("tuning", trials)
+                if self._best == "auto":
+                    self._best = "highest" if self._is_higher_better(trials) else "lowest"
                 best = [self._select(cell) for cell in cells]
                 self._run("reported seeds", [run for each in best if each for run in each.reported])
                 selections = [*map(self._describe, cells, best)]
                 self._write(SweepRecord(self._metric, selections))
+        for warning in warn_of_equal_lines(read_sweep(self._out)[0]):
+            _warn(warning)
+
+    def _forget_runs_of_changed_code(self) -> None:
+        changed: set[str] = set()
+        candidates = [each for cell in self._sweep.cells for each in cell.candidates]
+        for trial in (trial for each in candidates for trial in (each.tuning, *each.reported)):
+            if (finished := trial.finished(self._out)) and (files := changed_files(finished.code)):
+                changed.update(files)
+                (self._out / trial.folder / FINISHED).unlink()
+        if changed:
+            self._tell(f"runs are made again, because of changes in {', '.join(sorted(changed))}")
+
+    def _is_higher_better(self, trials: Sequence[Trial]) -> bool:
+        """Return whether the metric rises in the run whose training loss ends lowest."""
+        metric = self._metric
+        scored = [each for each in trials if self._score(each) is not None]
+        if not scored or metric.endswith("accuracy") or LOWEST.search(metric):
+            return metric.endswith("accuracy")
+        runs = [MeasuredRun(self._out / each.folder) for each in scored]
+        run = min(runs, key=lambda each: each.final.get("loss", math.inf))
+        rises = metric in run.curves and run.final[metric] > run.curves[metric].values[0]
+        is_higher = "accuracy" in metric or (rises and metric not in ("gradients", "exchanges"))
+        chosen, other = ("highest", "lowest") if is_higher else ("lowest", "highest")
+        _warn(
+            f"the {chosen} {metric} counts as the best, judged by how training has changed it. If "
+            f'that is wrong, set tune.best = "{other}"'
+        )
+        return is_higher
 
     def _write(self, record: SweepRecord) -> None:
         write_stored(self._out / SWEEP_FILE, msgspec.to_builtins(record))
@@ -123,9 +172,9 @@ class SweepRun:
         if not finite:
             _warn(f"{cell}: every point of the grid has diverged, so no seed is reported")
             return None
-        goal = self._sweep.tune.best
-        is_highest = goal == "highest" or (goal == "auto" and "accuracy" in self._metric)
-        best = cell.candidates[scores.index(max(finite) if is_highest else min(finite))]
+        best = cell.candidates[
+            scores.index(max(finite) if self._best == "highest" else min(finite))
+        ]
         for key, value in best.values.items():
             tried = cell.grid[key]
             is_ordered = len(tried) > 1 and all(type(each) in (int, float) for each in tried)

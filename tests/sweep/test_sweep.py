@@ -123,7 +123,6 @@ def test_the_tuning_seed_alone_selects_and_runs_are_reused(file: Path) -> None:
         ("toy.toml", "=D-PSGD", "renamed", True),
         ("toy.toml", "steps = 4", "steps = 5", False),
         ("toy.py", "hidden=4", "hidden=5", False),
-        ("helper.py", "2", "3", False),
     ],
 )
 def test_what_identifies_a_run(file: Path, name: str, old: str, new: str, is_same: bool) -> None:
@@ -133,6 +132,21 @@ def test_what_identifies_a_run(file: Path, name: str, old: str, new: str, is_sam
     before = folder()
     edit(file.with_name(name), old, new)
     assert (folder() == before) == is_same
+
+
+def test_runs_are_made_again_after_a_change_of_imported_code(file: Path) -> None:
+    edit(file.with_name("toy.py"), "from helper import BEST", 'BEST = __import__("helper").BEST')
+    for best in (2, 3.0):
+        file.with_name("helper.py").write_text(f"BEST = {best}")
+        done = decent("sweep", file, "-j", "1")
+        assert selections()[0]["values"] == {"task.knob": best}
+    assert "made again, because of changes in" in done.stderr
+
+
+def test_the_grid_of_a_method_leaves_a_case_its_own_keys(file: Path) -> None:
+    file.write_text(f"{SWEEP}tune.batch_size = [4, 8]\n[cases.a]\nbatch_size = 2")
+    [only] = read_sweep_file(file).cells[0].candidates
+    assert only.tuning.plan.config.batch_size == 2
 
 
 def test_graphs_cases_and_own_grids(file: Path) -> None:
@@ -214,6 +228,7 @@ def test_a_crashed_process(file: Path) -> None:
         ("steps = 4", "steps = -4", "steps"),
         ("[1.0, 2.0, 3.0, 10.0]", "0.1", "a list of values"),
         ('[methods."=D-PSGD"]', "[methods]", "methods.method is not a table"),
+        ('"=D-PSGD"', "top-0.1", 'in quotes: [methods."top-0.1"]'),
         ('"dpsgd"', '"dpsdg"', "there is no method 'dpsdg'"),
         ("task.knob", "task.knop", "has no option 'knop'"),
         ("10.0]", '"ten"]', "is not of type float"),

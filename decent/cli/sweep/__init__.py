@@ -17,7 +17,7 @@ from decent.cli.options import FILE
     "--jobs",
     type=click.IntRange(min=1),
     metavar="N",
-    help="Number of runs at a time.  [one for each core]",
+    help="Number of runs at a time.  [one for each core; 1 with a GPU]",
 )
 def sweep(file: Path, out: Path | None, jobs: int | None) -> None:
     """Simulate each method of FILE.toml in each case and on several seeds, and write a table, a
@@ -40,7 +40,6 @@ def sweep(file: Path, out: Path | None, jobs: int | None) -> None:
     from decent.observe.live import progress_line
     from decent.sweep.file import read_sweep_file
     from decent.sweep.tuning import SweepRun
-    from decent.system.resources import cores
 
     planned = read_sweep_file(file)
     folder = out or Path("runs", file.stem)
@@ -48,7 +47,7 @@ def sweep(file: Path, out: Path | None, jobs: int | None) -> None:
     try:
         with progress_line(console) as tell:
             in_log = not console.is_terminal
-            SweepRun(planned, folder, jobs or cores(), lambda text: tell(text, in_log)).run()
+            SweepRun(planned, folder, jobs, lambda text: tell(text, in_log)).run()
     except KeyboardInterrupt:
         click.echo("finished runs are kept; to continue, repeat the command", err=True)
         raise

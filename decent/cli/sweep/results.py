@@ -9,32 +9,28 @@ from statistics import fmean, stdev
 import click
 from rich.table import Table
 
-from decent.errors import RuntimeFault
 from decent.observe.console import make_console
 from decent.observe.formatting import ABSENT, format_metric, make_table
-from decent.observe.report.figure import DEFAULT_FILES, write_figure
-from decent.observe.report.groups import Group, read_sweep, write_csv
+from decent.observe.report.groups import Group
+from decent.sweep.call import SweepResult
 
 
 def write_results(folder: Path) -> None:
     """Show the results of the sweep in `folder`. Raises RuntimeFault if all runs have diverged."""
-    groups, metric = read_sweep(folder)
-    if not any(group.runs for group in groups):
-        raise RuntimeFault("every run of the sweep has diverged. Try smaller learning rates")
-    make_console(width=1000).print(results_table(groups, metric))  # no cell is cut off
+    result = SweepResult.read(folder)
+    make_console(width=1000).print(results_table(result.lines, result.metric))  # no cell is cut off
     click.echo("\nmean ± standard deviation over the seeds; seconds and MB include the final merge")
-    table = folder / "curves.csv"
-    write_csv(groups, table)
-    click.echo(f"curves: {table}")
-    figures = [folder / name for name in DEFAULT_FILES]
-    write_figure(groups, figures, [], [], metric)
-    click.echo(f"figure: {', '.join(map(str, figures))}")
+    if differences := result.differences:
+        click.echo("\n  ".join(["\nThe lines also differ in these settings:", *differences]) + "\n")
+    result.write()
+    click.echo(f"curves: {result.csv}")
+    click.echo(f"figure: {', '.join(map(str, result.figures))}")
 
 
 def results_table(groups: Sequence[Group], metric: str) -> Table:
     """Return a table with a row for each method and case."""
     tuned = [*dict.fromkeys(key for group in groups for key in group.values)]
-    headings = ("method", *tuned, metric, "virtual s", "MB per worker", "seeds")
+    headings = ("method", *tuned, metric, "virtual s", "MB per worker", "seeds", "graph")
     table = make_table(*headings, gap=1)
     case = ""
     for group in groups:
@@ -52,6 +48,7 @@ def results_table(groups: Sequence[Group], metric: str) -> Table:
             _mean([run.total.virtual_seconds for run in group.runs], 1),
             _mean([run.total.bytes for run in group.runs], 1e6),
             seeds,
+            group.graph or ABSENT,
         )
     return table
 

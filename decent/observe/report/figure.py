@@ -229,6 +229,15 @@ def _leave_out_start(panels: Sequence[Any]) -> None:
             panels[0].set_ylim(bottom, trained.max() + 0.15 * np.ptp(trained))
 
 
+def _with_graph(method: str, groups: Sequence[Group]) -> str:
+    """Return a method's name, and its graph if the lines of a panel have different ones."""
+    used = {(each.case, each.graph) for each in groups if each.graph}
+    own = dict.fromkeys(each.graph for each in groups if each.method == method and each.graph)
+    if not own or len(used) == len({case for case, _ in used}):
+        return method
+    return f"{method} ({', '.join(own).replace('_', ' ')})"
+
+
 def _add_legend(figure: Any, groups: Sequence[Group], methods: Sequence[str]) -> None:
     """Add one legend above the panels, and a note on bands, markers and diverged runs below."""
     from matplotlib.lines import Line2D
@@ -237,7 +246,8 @@ def _add_legend(figure: Any, groups: Sequence[Group], methods: Sequence[str]) ->
     has_markers = any(line.get_label() == "_merged" for axes in figure.axes for line in axes.lines)
     plain: dict[str, Any] = {} if has_markers else {"marker": ""}
     handles = [Line2D([], [], **_look(k) | plain) for k in range(len(methods))]
-    labels = [f"\N{ZERO WIDTH SPACE}{name}" for name in methods]  # a name may begin with _
+    names = [_with_graph(name, groups) for name in methods]
+    labels = [f"\N{ZERO WIDTH SPACE}{name}" for name in names]  # a name may begin with _
     for columns in range(len(methods), 0, -1):
         legend = figure.legend(
             handles, labels, loc="outside upper center", ncols=columns, **LEGEND_SPACING

@@ -130,6 +130,12 @@ class Group:
     diverged: Sequence[int] = ()
     """the seeds that are not among `runs`"""
 
+    @property
+    def graph(self) -> str:
+        """The name of the graph that the runs have used; empty for one worker."""
+        summary = self.runs[0].summary if self.runs else None
+        return summary["topology"]["name"] if summary and summary["topology"]["n"] > 1 else ""
+
 
 def is_sweep(folder: Path) -> bool:
     """Return whether `decent sweep` has written this folder."""

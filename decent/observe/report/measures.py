@@ -63,7 +63,8 @@ OVER_STEPS = (
         "Distance to the optimum",
         "mean ‖xᵢ − x*‖²",
         "Squared distance of the workers' models to the optimum.",
-        ("distance",),
+        ("distance", "ideal_simulation"),
+        together=True,
     ),
     OverSteps(
         "Distance between the models",

@@ -138,14 +138,18 @@ def read_run(folder: Path, name: str = "") -> ReportedRun:
     for machine in machines:  # earlier releases have stored secrets
         machine.arguments = [*credentials.hide_in_arguments(machine.arguments)]
     configuration = files.config.read_text(errors="replace")
+    summary = read_summary(files.summary) if files.summary.exists() else None
+    curves = read_curves(folder) + _distance_curve(known.values())
+    if ideal := summary and (summary["compare"] or {}).get("ideal"):
+        curves.append(Curve(None, "ideal_simulation", ideal["steps"], ideal["distance"]))
     return ReportedRun(
         folder=folder,
         name=name or folder.resolve().name,
         is_running=is_locked(folder),
         configuration=credentials.hide_secrets(configuration),
-        summary=read_summary(files.summary) if files.summary.exists() else None,
+        summary=summary,
         status=status,
-        curves=read_curves(folder) + _distance_curve(known.values()),
+        curves=curves,
         timelines=known,
         machines=machines if len(machines) > 1 else [],
     )
