@@ -61,7 +61,7 @@ SIGN_RATE = 4.0
 """exchanges in one bit that a worker tries per step; those on a busy edge are skipped"""
 OWN_OPTIMIZER = "own"
 """the name of the optimizer that the task creates"""
-NAMED = ("task", "schedule", "dynamics", "merge", "optimizer", "method")
+NAMED = ("task", "schedule", "dynamics", "merge", "optimizer", "method", "compressor")
 """tables that have a name, and options next to it"""
 
 
@@ -95,7 +95,7 @@ class TopologyTable(Strict, frozen=True):
 
     name: str = "auto"
     """A graph family such as "ring", an included topology such as "wan8", or a file: .toml,
-    .graphml, .json, or an edge list or adjacency matrix (such as .csv, .txt or .npy)."""
+    .graphml, .gml, .json, or an edge list or adjacency matrix (such as .csv, .npy or .mtx)."""
     rate: Positive | Literal["auto", "own"] = "auto"
     """Average number of models that a worker sends per step. "auto" is 0.04, but at least 16 models
     per run, and at most 60 for "once". For gossip in one bit it is as many as the links and
@@ -132,7 +132,7 @@ class Method(NamedChoice, frozen=True):
     and "ideal" simulates it with instant exchanges."""
     rounds: Literal["static", "random_matching", "one_peer_exponential"] = "static"
     """The graph of a round-based method that mixes with a matrix, such as "dpsgd": "static",
-    "random_matching" or "one_peer_exponential"."""
+    "random_matching" or "one_peer_exponential". "sgp" has the last, unless you name a graph."""
 
 
 class MergeTable(Strict, frozen=True):
@@ -203,7 +203,14 @@ class ExchangeTable(Strict, frozen=True):
     wait: Annotated[float, Meta(ge=0, le=10)] | Literal["auto"] = "auto"
     """How long a step of "all" or "gossip" may wait for the peers' same step, on average and as a
     share of its own time. 0 never waits. "auto" waits where that pays, if workers divide the
-    batches of an unchanged script."""
+    batches of an unchanged script. With 0, DADAO does not wait for its contacts either."""
+
+
+class CompressorTable(NamedChoice, frozen=True):
+    """A compressor of your own, in the place of the codec "sign"."""
+
+    name: str = ""
+    """An object with `encode` and `decode`, as "file.py:name"."""
 
 
 class RuntimeTable(Strict, frozen=True):
@@ -287,7 +294,7 @@ class SimulationTable(Strict, frozen=True):
     """Number of points of the curve after its start. "auto" is 100; in network simulations it is
     10, or fewer if measuring is slow."""
     device: str = "cpu"
-    """Device for ideal simulations. Network simulations use `runtime.device`."""
+    """Device for ideal and round-based simulations. Those of the network need the CPU."""
     step_s: Positive = 0.1
     """Average seconds per training step."""
     step_spread: Spread = 0.0
@@ -339,6 +346,7 @@ class Config(Strict, frozen=True):
     exchange: ExchangeTable = ExchangeTable()
     runtime: RuntimeTable = RuntimeTable()
     simulation: SimulationTable = SimulationTable()
+    compressor: CompressorTable | None = None
 
     def __post_init__(self) -> None:
         chosen = _averaging.fill_in_defaults(
@@ -349,6 +357,9 @@ class Config(Strict, frozen=True):
         if not (self.steps or self.script.is_set):
             message = "steps = 0 is only possible for a script"
             raise ConfigError(message, remedy="set steps = 1000", key="steps", value=0)
+        if self.compressor and self.exchange.codec != "sign":
+            message = f'there is a compressor, and also exchange.codec = "{self.exchange.codec}"'
+            raise ConfigError(message, remedy="remove one of them")
         if self.exchange.bandwidth is not None:
             numbers.parse_rate("exchange.bandwidth", self.exchange.bandwidth)
         limits_messages = self.exchange.codec != "exact" or self.exchange.bandwidth is not None
@@ -386,7 +397,9 @@ class Config(Strict, frozen=True):
         """Return the keys that say how workers average."""
         names = (*_averaging.TABLES, "exchange")
         tables = {name: msgspec.structs.asdict(getattr(self, name)) for name in names}
-        return _averaging.averaging_settings_in({"averaging": self.averaging, **tables})
+        return _averaging.averaging_settings_in(
+            {"averaging": self.averaging, "compressor": self.compressor, **tables}
+        )
 
     def _fields_with(self, keys: Keys, defaulted: Collection[str]) -> dict[str, Any]:
         """Convert the dotted averaging `keys` to values for the fields of `Config`."""
@@ -476,7 +489,8 @@ class Config(Strict, frozen=True):
         return min(rate, MOST_MODELS_ONCE / steps) if self.averaging == "once" else rate
 
     def make_schedule(self) -> _schedule.Schedule:
-        return _schedule.get(self.schedule.name, **self.schedule.options)
+        schedule = _schedule.get(self.schedule.name, **self.schedule.options)
+        return _schedule.with_means(schedule) if self.averaging in _averaging.PERIODIC else schedule
 
     def make_dynamics(self) -> _dynamics.Dynamics:
         return _dynamics.get(self.dynamics.name, **self.dynamics.options)
@@ -521,6 +535,12 @@ class Config(Strict, frozen=True):
         return None if self.exchange.wait == "auto" else self.exchange.wait
 
     @property
+    def keeps_ratio(self) -> bool:
+        """Whether steps wait for their contacts, so that these keep the rate that DADAO needs."""
+        is_paced = self.simulation.momentum == "achieved"  # "nominal" has the clocks of the paper
+        return self.dynamics.name == "dadao" and self.exchange.wait != 0 and is_paced
+
+    @property
     def can_grow(self) -> bool:
         """Whether more workers can join than the run begins with."""
         return self.heals and self.averaging == "gossip" and self.workers != 1
@@ -546,6 +566,7 @@ class Config(Strict, frozen=True):
             averaging=None,
             schedule=ScheduleTable(name="never"),
             exchange=exchange,
+            compressor=None,
             defaulted=(*self.defaulted, "schedule.name"),  # no script contradicts it
         )
 
@@ -712,7 +733,13 @@ def _with_task_prefix(
 def from_dict(data: dict[str, Any]) -> Config:
     """Build and validate a `Config` from nested dictionaries, such as parsed TOML."""
     tables = compat.upgrade_data("configuration", data)
-    return validation.convert(_script.with_steps_unknown(tables), Config)
+    has_rounds = isinstance(tables.get("method"), dict) and "rounds" in tables["method"]
+    config = validation.convert(_script.with_steps_unknown(tables), Config)
+    has_graph = "topology.name" not in config.defaulted or "arcs" in config.method.options
+    if config.method.name == "sgp" and not (has_rounds or has_graph):  # it gets that of its paper
+        method = msgspec.structs.replace(config.method, rounds="one_peer_exponential")
+        return msgspec.structs.replace(config, method=method)
+    return config
 
 
 def _with_absolute_paths(data: dict[str, Any], home: Path) -> dict[str, Any]:

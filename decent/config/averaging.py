@@ -48,6 +48,8 @@ DEFAULTS: dict[Averaging, Keys] = {
     "pairs": {"schedule.name": "poisson", "dynamics.name": "a2cid2", "exchange.codec": "exact"},
 }
 METHODS: tuple[Averaging, ...] = ("gossip", "local-sgd", "diloco", "once")
+PERIODIC = "local-sgd", "diloco"
+"""the methods whose schedule gives the times of means"""
 CONTINUOUS: Keys = {
     "schedule.name": "continuous",
     "dynamics.name": "gossip",
@@ -96,6 +98,8 @@ def averaging_settings_in(tables: Mapping[str, Any]) -> Keys:
     for name in TABLES:
         keys |= {f"{name}.{key}": value for key, value in _flat_options(tables.get(name)).items()}
     keys["exchange.codec"] = _flat_options(tables.get("exchange")).get("codec")
+    if tables.get("compressor") and keys["exchange.codec"] in (None, AUTO):
+        keys["exchange.codec"] = "sign"  # whose place it takes
     keys["exchange.clip"] = _flat_options(tables.get("exchange")).get("clip") or None
     keys.pop("topology.seed", None)
     return {key: value for key, value in keys.items() if _is_set(key, value)}
@@ -419,7 +423,8 @@ def check_schedule(averaging: Averaging, schedule: str, takes_means: bool) -> No
     does = "takes means over all workers" if takes_means else "takes no means over all workers"
     raise ConfigError(
         f'averaging = "{averaging}", but the schedule {schedule!r} {does}',
-        remedy="remove either averaging or the choice of the schedule",
+        remedy="remove either averaging or the choice of the schedule. A schedule of your own says "
+        "so by its attribute takes_means; gossip may yield EVERYONE without it",
         key="averaging",
         value=averaging,
     )

@@ -18,6 +18,7 @@ INDEPENDENT_OF_NAME = {
     "topology": ("rate", "models", "seed"),
     "schedule": ("intensity",),
     "dynamics": (),
+    "compressor": (),
     "method": ("rounds",),
     "merge": ("of", "norm_statistics", "buffers", "alone", "base"),
 }

@@ -60,6 +60,7 @@ class MethodNames(TypedDict):
     codec: str
     every: NotRequired[float]
     """the steps between two means of "local-sgd" or "diloco\""""
+    compressor: NotRequired[str]
 
 
 class SpeedupEstimate(TypedDict):
@@ -400,6 +401,7 @@ class Summary(TypedDict):
     method: str
     topology: TopologySummary
     schedule: str
+    compressor: NotRequired[str]
     every: NotRequired[float]
     """as in `MethodNames`"""
     dynamics: str

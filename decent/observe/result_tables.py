@@ -68,7 +68,7 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
         parts += ["", *gain]
     held_out = summary.get("held_out")
     if has_metrics(summary):
-        parts.append(Padding(metrics_table(summary), (1, 0, 0, 0)))
+        parts.append(Padding(metrics_table(summary, width), (1, 0, 0, 0)))
     if held_out:
         parts.append(Padding(held_out_table(summary, held_out, width), (1, 0, 0, 0)))
     if sites.site_metrics(summary):
@@ -261,7 +261,11 @@ def headline(summary: Summary) -> str:
     # Means do not follow the topology's rates, and gossip in one bit may stay far below them.
     if not works_on_edges(summary["averaging"]) or summary["codec"] == "sign":
         return text
-    return f"{text} · {topology['models_per_step']:.3g} models sent per step"
+    rate = topology["models_per_step"]
+    if summary["method"] == "network":  # whose contacts may be skipped
+        sent = sum(each["models_sent"] or 0 for each in summary["workers"])
+        rate = sent / max(1, sum(each["steps"] or 0 for each in summary["workers"]))
+    return f"{text} · {rate:.3g} models sent per step"
 
 
 def describe_duration(summary: Summary) -> str:
@@ -293,8 +297,10 @@ def _widest_table_that_fits(workers: list[WorkerSummary], width: int, in_pairs: 
     if all(each.get("contribution") in (None, 1.0) for each in shown):
         del columns["steps\nshared"]
     unlimited = make_console(width=1000)
-    for left_out, gap in product(range(len(OPTIONAL) + 1), (2, 1, 0)):
-        kept = {name: cell for name, cell in columns.items() if name not in OPTIONAL[:left_out]}
+    metrics = [name for name in columns if name.startswith("local\n")]
+    optional = [*metrics[:1:-1], *OPTIONAL, *metrics[1::-1]]  # another table has their means
+    for left_out, gap in product(range(len(optional) + 1), (2, 1, 0)):
+        kept = {name: cell for name, cell in columns.items() if name not in optional[:left_out]}
         table = _worker_table(shown, kept, gap)
         if unlimited.measure(table).maximum <= width:
             break

@@ -42,7 +42,7 @@ def has_metrics(summary: Summary) -> bool:
     return bool(summary["local_mean"] or summary["merged"] or has_other_methods)
 
 
-def metrics_table(summary: Summary) -> Table:
+def metrics_table(summary: Summary, width: int = 1000) -> Table:
     """Return a table of the metrics of the workers' models, the merged model and the baselines."""
     among = summary["merged_among"]
     compare = summary["compare"] or {}
@@ -64,6 +64,11 @@ def metrics_table(summary: Summary) -> Table:
         (merged, summary["merged"], "bold green"),
         ("one machine alone, as many steps on all data", alone.get("merged"), "dim"),
         ("merged, without exchanges before", isolated.get("merged"), "dim"),
+        (
+            "ideal simulation, mean of the workers",
+            compare.get("ideal", {}).get("local_mean"),
+            "dim",
+        ),
         (synchronous, all_reduce.get("merged"), "dim"),
     ]
     known = [(label, metrics, style) for label, metrics, style in rows if metrics]
@@ -75,6 +80,12 @@ def metrics_table(summary: Summary) -> Table:
         table.add_row(
             label, *(format_metric(name, metrics.get(name)) for name in names), style=style
         )
+    if len(names) > len(known) and make_console(width=10**6).measure(table).maximum > width:
+        table = make_table("", *(label for label, *_ in known))
+        for column in table.columns[1:]:
+            column.no_wrap = False
+        for name in names:
+            table.add_row(name, *(format_metric(name, each.get(name)) for _, each, _ in known))
     if (
         summary["task"] == "digits"
         and summary["method"] == "network"

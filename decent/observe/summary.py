@@ -57,6 +57,7 @@ from decent.observe.unmerged import how_to_merge
 from decent.topology import Topology
 from decent.topology.summary import summarise_topology
 from decent.version import VERSION
+from decent.worker.contacts.ratio import MOST_SKIPPED
 
 ENOUGH_DUE = 10
 """the number of scheduled exchanges from which completing none is a fault"""
@@ -101,6 +102,8 @@ def summarise(
     notices = [*outcome.get("notices", []), *find_warnings(outcome, has_no_peers)]
     if method["codec"] != "sign":  # whose rates are only upper bounds
         notices += _exchange_rate_warning(outcome, graph)
+    if method["dynamics"] == "dadao":
+        notices += _warn_of_skipped_contacts(_reported_results(outcome))
     notices += contribution.warn_of_rare_exchanges(_reported_results(outcome), method)
     account = account_for(_reported_results(outcome))
     most_steps = max((each.get("steps") or 0 for each in results.values()), default=0)
@@ -138,6 +141,8 @@ def summarise(
         "interrupted": bool(outcome.get("interrupted")),
         "compare": compare,
     }
+    if "compressor" in method:
+        summary["compressor"] = method["compressor"]
     if "every" in method:
         summary["every"] = method["every"]
     here = {me for each in outcome.get("machines", []) if each["here"] for me in each["workers"]}
@@ -565,6 +570,18 @@ def _describe_departure(result: WorkerResult) -> str:
     if reached:
         return f"{text}, and exchanged with {format_workers(reached)} before that"
     return f"{text}, but could not exchange with any neighbour before that"
+
+
+def _warn_of_skipped_contacts(results: list[WorkerResult]) -> list[str]:
+    stats = [each["stats"] for each in results if "started" in (each.get("stats") or {})]
+    due = sum(map(_planned_exchanges, stats))
+    skipped = sum(sum(each["skipped"].values()) for each in stats)
+    if due < ENOUGH_DUE or skipped <= MOST_SKIPPED * due:
+        return []
+    return [
+        f"DADAO skipped {100 * skipped / due:.0f} % of its exchanges, because links were busy or "
+        "peers were absent, so its guarantee does not hold. Lower topology.rate"
+    ]
 
 
 def _exchange_rate_warning(outcome: Outcome, graph: TopologySummary) -> list[str]:

@@ -13,8 +13,10 @@ from decent.schedule.base import (
     View,
     get,
     in_blocks,
+    is_own,
     stream,
     takes_means,
+    with_means,
 )
 from decent.schedule.intensity import Modulated, Window
 from decent.schedule.kinds import (
@@ -26,6 +28,7 @@ from decent.schedule.kinds import (
     Poisson,
     averages_all,
 )
+from decent.schedule.readings import Neighbour
 
 __all__ = [
     "EVERYONE",
@@ -37,6 +40,7 @@ __all__ = [
     "Everyone",
     "Modulated",
     "Moment",
+    "Neighbour",
     "Never",
     "OnePeer",
     "Periodic",
@@ -47,6 +51,8 @@ __all__ = [
     "averages_all",
     "get",
     "in_blocks",
+    "is_own",
     "stream",
     "takes_means",
+    "with_means",
 ]

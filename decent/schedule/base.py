@@ -18,6 +18,7 @@ import math
 from array import array
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, Protocol, cast, runtime_checkable
 
@@ -26,6 +27,7 @@ from numpy.typing import NDArray
 
 from decent.errors import ScheduleError
 from decent.inputs import finder
+from decent.schedule.readings import Neighbour, Readings, before_training
 from decent.topology import Topology
 
 Contact = tuple[float, "int | None"]
@@ -102,6 +104,7 @@ class Moment:
     """the clocks that modulate the schedule; each runs on the time of the previous one"""
     seen: bool = False
     """whether the schedule has looked at this moment. If not, its contacts do not depend on it"""
+    readings: Readings = field(default_factory=Readings, compare=False)
 
     def tau(self, time: Any, clocks: int | None = None) -> Any:
         """Convert a time in local steps to the schedule's rescaled time τ.
@@ -159,12 +162,37 @@ class View:
             raise ScheduleError(message, remedy=remedy)
         return self.moment.progress
 
+    @property
+    def values(self) -> dict[str, float]:
+        """The latest numbers that the script has given to `step`, by name; a task gives `loss`."""
+        return self.moment.readings.read("values")
+
+    @property
+    def neighbours(self) -> dict[int, Neighbour]:
+        """The present neighbours that answer, each with what is known of it."""
+        found = self.moment.readings.read("neighbours")
+        self.moment.readings.met.update(found)
+        return {peer: Neighbour(*each) for peer, each in found.items()}
+
+    @property
+    def graph(self) -> dict[int, list[int]]:
+        """The living workers, each with its neighbours."""
+        found = self.moment.readings.read("graph")
+        self.moment.readings.met.update(found.get(self.worker, ()))
+        return {worker: [*near] for worker, near in found.items()}
+
+    @property
+    def losses(self) -> dict[int, float]:
+        """The latest loss of each living worker whose report has come, and this worker's own."""
+        return self.moment.readings.read("losses")
+
     @classmethod
     def of(cls, topology: Topology, worker: int, seed: int, steps: int | None = None) -> View:
         """Return the view of `worker` in `topology`, with the random numbers of a run's seed."""
         halves = {peer: rate / 2 for peer, rate in topology.neighbours(worker).items()}
         rng = stream(seed, "schedule", worker)
-        return cls(worker, topology.n, halves, rng, steps=steps, seed=seed)
+        moment = Moment(readings=Readings(partial(before_training, topology, worker)))
+        return cls(worker, topology.n, halves, rng, moment, steps, seed=seed)
 
     def common_rng(self, *names: str | int) -> np.random.Generator:
         """Return a new generator whose numbers are equal at all workers.
@@ -213,6 +241,21 @@ class Schedule(Protocol):
 def takes_means(schedule: Schedule) -> bool:
     """Return whether the schedule declares that it averages over all workers (yields EVERYONE)."""
     return bool(getattr(schedule, "takes_means", False))
+
+
+def is_own(schedule: Any) -> bool:
+    """Return whether a user has written the schedule, or one that it is based on."""
+    if not type(schedule).__module__.startswith(f"{__package__}."):
+        return True
+    return hasattr(schedule, "base") and is_own(schedule.base)
+
+
+def with_means(schedule: Schedule) -> Schedule:
+    """Return a user's `schedule` as one that `takes_means`, because its method says so."""
+    if takes_means(schedule) or not is_own(schedule):
+        return schedule
+    name = getattr(schedule, "name", type(schedule).__name__)
+    return cast(Schedule, SimpleNamespace(name=name, contacts=schedule.contacts, takes_means=True))
 
 
 def in_blocks(schedule: Schedule, view: View) -> Iterator[tuple[Times, Workers]] | None:
@@ -331,6 +374,7 @@ class Agenda:
             "made": self._unseen,
             "moments": np.array(self._log),
             "suspended": self._suspended,
+            "readings": np.frombuffer(self.moment.readings.log, np.uint8),
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -339,6 +383,10 @@ class Agenda:
             self._contacts.load_state_dict(state["own"])  # type: ignore[attr-defined]
             self.next_time, self._peer = state["next"]
             return
+        with self.moment.readings.replaying(bytes(state.get("readings", b""))):
+            self._run_again(state)
+
+    def _run_again(self, state: Mapping[str, Any]) -> None:
         moment = self.moment
         suspended = {index: peers for index, *peers in state["suspended"]}
         for _ in range(state["made"]):
@@ -355,9 +403,15 @@ class Agenda:
     def _advance_schedule(self) -> None:
         """Advance the schedule's iterator to its next exchange."""
         before = self.next_time
-        self.next_time, self._peer = self._checked_time_and_peer(
-            next(self._contacts, (math.inf, None))
-        )
+        try:
+            contact = next(self._contacts, (math.inf, None))
+        except NameError as error:
+            raise ScheduleError(
+                f"schedule {self._name}: {error}. It has a copy of the script's variables, from "
+                "before the training",
+                remedy='pass numbers by gossip.step(name=value), and read view.values.get("name")',
+            ) from error
+        self.next_time, self._peer = self._checked_time_and_peer(contact)
         self._repeats = self._repeats + 1 if self.next_time == before else 0
         if self._repeats > MAX_REPEATS:
             raise self._invalid_yield_error(
@@ -379,7 +433,7 @@ class Agenda:
         if peer == EVERYONE and not self._means:
             message = f"schedule {self._name} needs means over all workers: not supported here"
             raise ScheduleError(message, remedy='simulate it with method = "ideal"')
-        if peer not in (None, EVERYONE, *self._view.rates):
+        if peer not in (None, EVERYONE, *self._view.rates, *self.moment.readings.met):
             neighbours = f"yield one of its neighbours {sorted(self._view.rates)}, or None"
             raise self._invalid_yield_error(
                 f"peer {peer!r} on worker {self._view.worker}", neighbours

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from decent.config import Config
-from decent.errors import RuntimeFault
+from decent.errors import ConfigError, RuntimeFault
 from decent.files.journal import Journal
 from decent.files.records import Fault, HeldOut, Outcome, Status, WorkerResult
 from decent.files.run_folder import RunFolder, WorkerFolder
@@ -30,6 +30,7 @@ from decent.learning.result import ResultWriter
 from decent.learning.scaled_rates import ScaledRates, joint_lr_scaling_power
 from decent.merge import check_works_over_network, sets
 from decent.model.buffers import WeightedModel
+from decent.model.devices import find_devices
 from decent.model.frozen import FrozenParameters
 from decent.model.vector import (
     Layout,
@@ -62,10 +63,22 @@ METRICS_EVERY = 10
 """Local steps between two lines of a worker's metrics."""
 
 
+def _check_devices(config: Config) -> None:
+    """Raise ConfigError for a GPU, because the workers' parameters are arrays of NumPy."""
+    for key, name in (("runtime", config.runtime.device), ("simulation", config.simulation.device)):
+        if any(torch.device(each).type != "cpu" for each in find_devices(name)):
+            raise ConfigError(
+                f'{key}.device = "{name}", but a simulation of the network computes on the CPU',
+                remedy="remove it, or use decent launch. --method ideal and the round-based "
+                "methods compute on simulation.device",
+            )
+
+
 class NetworkRun(SimulatedRun):
     """A simulated run of `config`: real worker code on a modelled network, in virtual time."""
 
     def __init__(self, config: Config, out: Path | None) -> None:
+        _check_devices(config)
         asked = config.simulation.records
         records = min(AUTO_RECORDS, config.steps or 1) if asked == "auto" else asked
         super().__init__(config, out, records)
@@ -198,6 +211,7 @@ class NetworkRun(SimulatedRun):
         me = worker.me
         self.trainers[me].steps = worker.run_progress.step
         self.losses[me] = self.trainers[me].step()
+        worker.tell_values({"loss": self.losses[me]})
         step = self.trainers[me].steps
         if step % METRICS_EVERY == 0 or step == self.config.steps:
             self._metrics[me]({"step": step, "loss": self.losses[me]})

@@ -135,7 +135,7 @@ def _unused_by_processes(config: Config) -> Iterator[str]:
     if config.runtime.record:
         yield "exchange.wait"
     if not round_names.is_round_based(config):
-        yield "method.*"
+        yield from (f"method.{option}" for option in config.method.options)
     if config.script.is_set:
         yield from ("runtime.device", "runtime.records")
     if config.runtime.transport == "ipc":
@@ -187,6 +187,8 @@ def _unused_by_rounds(config: Config) -> Iterator[str]:
         return
     if config.method.name in round_names.WITHOUT_OPTIMIZER:
         yield "optimizer.*"
+    if config.method.name == "choco" and config.exchange.codec == "sign":
+        yield "method.share"
     if config.method.name in round_names.ONLY_MEANS:
         yield "exchange.block"
     if config.method.name not in round_names.WITH_TOP_K:
@@ -243,7 +245,7 @@ def _unused_with_other_keys(config: Config) -> Iterator[str]:
         yield "topology.rate"
     if config.topology.name not in FAMILIES:
         yield from (f"topology.{option}" for option in config.topology.options)
-    if not config.can_wait:
+    if not (config.can_wait or (config.dynamics.name == "dadao" and config.exchange.wait == 0)):
         yield "exchange.wait"
     if config.exchange.codec != "topk":
         yield from OF_TOP_K

@@ -18,11 +18,12 @@ import msgspec
 from decent.config import Config
 from decent.errors import ConfigError
 from decent.files import keys
-from decent.inputs import numbers
+from decent.inputs import finder, numbers, trust
 from decent.system import WINDOWS
 from decent.topology import Topology
 from decent.topology.capacity import CHUNK
 from decent.worker import Limits, RunSettings, codecs
+from decent.worker.compressor import Compressed
 
 REMOTE_KIB = CHUNK * 4 // 1024
 """size of a chunk between machines. Other messages, heartbeats among them, wait while one is
@@ -64,10 +65,24 @@ def run_settings(config: Config, values: int, itemsize: int, remote: bool) -> Ru
         seed=config.seed,
         steps=config.steps,
         limits=limits(config, values, itemsize, remote),
-        codec=codecs.get(**msgspec.structs.asdict(config.exchange)),
+        codec=make_codec(config),
         merges_at_rest=config.merge.of == "rest",
         heals=config.heals,
         shares_progress=config.shares_progress and config.method.name == "network",
+    )
+
+
+def make_codec(config: Config) -> codecs.Codec:
+    """Return the codec of a run, which may be the user's compressor."""
+    own = config.compressor
+    if own is None:
+        return codecs.get(**msgspec.structs.asdict(config.exchange))
+    if not trust.is_import_path(own.name):
+        remedy = "name your own as file.py:name. The included ones are values of exchange.codec"
+        raise ConfigError(f"there is no compressor {own.name!r}", remedy=remedy)
+    needed = "encode", "decode"
+    return Compressed(
+        compressor=finder.make_by_name("compressor", own.name, {}, own.options, ConfigError, needed)
     )
 
 
@@ -91,6 +106,7 @@ def limits(config: Config, values: int, itemsize: int, remote: bool) -> Limits:
         silent_s=runtime.silent_s,
         dead_s=runtime.dead_s,
         wait=config.wait,
+        keeps_ratio=config.keeps_ratio,
         window=WINDOW[remote],
         retry_least_s=RETRY_LEAST_S[remote],
     )

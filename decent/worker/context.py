@@ -11,7 +11,9 @@ from typing import Any
 import numpy as np
 
 from decent.errors import RuntimeFault
+from decent.schedule.readings import Outcome
 from decent.worker.bandwidth import TokenBucket
+from decent.worker.contacts.history import ContactHistory
 from decent.worker.costs import Costs, RunLoop, run_here
 from decent.worker.deferred import DeferredWork
 from decent.worker.handover import ModelCopyLag
@@ -115,6 +117,10 @@ class Limits:
     """whether the merge has 16 bits if it comes before the first of the periodic means"""
     wait: float | None = 0.0
     """the share of the time that steps may wait for exchanges; None lets `step_wait` choose"""
+    keeps_ratio: bool = False
+    """whether steps wait until their contacts are made (see `contacts.ratio`)"""
+    informs_schedule: bool = True
+    """whether a user's schedule can read distances, changes and losses"""
 
 
 class LocalPeers:
@@ -232,6 +238,10 @@ class Context:
     handover: ModelCopyLag = field(default_factory=ModelCopyLag)
     set_lr_factor: Callable[[float], None] = lambda factor: None
     """is called inside the guard of the state, with the factor for the optimizer's learning rate"""
+    on_new_constants: Callable[[], None] = lambda: None
+    """is called inside the guard, so that no step uses the residual of DADAO's earlier ones"""
+    history: ContactHistory | None = None
+    """only with a user's schedule"""
 
     def __post_init__(self) -> None:
         self.bucket = TokenBucket(self.limits.bandwidth)
@@ -277,6 +287,13 @@ class Context:
         """Record the step and the time at which an exchange with `peer` has completed."""
         self.stats.shared_steps = self.clock.steps
         self.stats.exchanged_s[str(peer)] = round(self.now_s, 3)
+        if self.history:
+            self.history.on_completed(peer, self.time)
+
+    def note_contact(self, peer: int, outcome: Outcome) -> None:
+        """Tell the schedule what has become of its contact."""
+        if self.history:
+            self.history.on_outcome(peer, outcome)
 
     def count_outlier_update(self, worker: int, left_out: bool) -> None:
         """Count an outlier update of `worker`, and log the first few in the trace."""

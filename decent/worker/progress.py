@@ -50,6 +50,8 @@ class ProgressTracker:
         later start"""
         self.change = 0.0
         """the size of its steps, if it gossips (see `gossip.outliers`)"""
+        self.values: dict[str, float] = {}
+        """the latest numbers that training has given, if the schedule may read them"""
         self.reports: dict[int, m.Progress] = {}
         """the latest report of each other worker"""
         self._clock = clock
@@ -96,8 +98,16 @@ class ProgressTracker:
     def report(self) -> m.Progress:
         """Return this worker's step count and speed, for its heartbeats."""
         steps = self._clock.steps
+        loss = self.values.get("loss", math.nan)
         return m.Progress(
-            self.training, steps, self._step_s, self.since, self.ended, self.finish, self.change
+            self.training,
+            steps,
+            self._step_s,
+            self.since,
+            self.ended,
+            self.finish,
+            self.change,
+            float(loss) if abs(loss) < 1e300 else None,
         )
 
     def on_report(self, peer: int, report: m.Progress, may_use_leases: bool = True) -> None:
@@ -180,11 +190,12 @@ class ProgressTracker:
 
     def state(self) -> dict[str, Any]:
         """Return the state for a checkpoint: the global step, and which restart this is."""
-        return {"since": self.since, "step": self.step}
+        return {"since": self.since, "step": self.step, "values": self.values}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue from a checkpoint."""
         self.since = state["since"]
+        self.values = dict(state.get("values", {}))
 
 
 def _plans_as_much_training(plan: m.Training, other: m.Training) -> bool:

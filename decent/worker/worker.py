@@ -16,15 +16,18 @@ same class.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 
 from decent.dynamics import Dynamics, system_on, with_schedule
-from decent.schedule import EVERYONE, Agenda, Continuous, Never, Schedule, View, stream
+from decent.schedule import EVERYONE, Agenda, Continuous, Never, Schedule, View, is_own, stream
 from decent.topology import Topology
 from decent.worker.checkpoint import CheckpointCoordinator, CheckpointedComponent, Tree
+from decent.worker.contacts.history import ContactHistory
+from decent.worker.contacts.observer import Observer
+from decent.worker.contacts.ratio import RatioWait
 from decent.worker.context import Context
 from decent.worker.deferred import DeferredWork
 from decent.worker.means.reduction import TreeAllReduce
@@ -34,6 +37,7 @@ from decent.worker.methods import make_method
 from decent.worker.methods.base import WorkerParts
 from decent.worker.mixing_meter import MixingMeter
 from decent.worker.pace import AdaptiveMomentum, RateMeter, check_system
+from decent.worker.pairs.exchanges import Exchanges
 from decent.worker.pairs.mixing import ChunkMixer
 from decent.worker.parcels import Parcels
 from decent.worker.peers.departure import LEFT, Departure
@@ -100,6 +104,9 @@ class Worker:
         view = View.of(topology, founder, settings.seed, settings.steps)
         if me != founder:
             view = replace(view, rng=stream(settings.seed, "schedule", me))
+        if context.limits.informs_schedule and is_own(schedule):
+            context.history = ContactHistory(slots.array[0])
+            view = replace(view, worker=me)
         self.agenda = Agenda(contacts, view, means=True)
         meter = RateMeter(sum(rates.values()) * codec.mixed_share, self.agenda.moment)
         self.momentum = AdaptiveMomentum(
@@ -136,6 +143,8 @@ class Worker:
         )
         self.identity |= self.method.identity
         self.exchanges = self.method.exchanges
+        if context.limits.keeps_ratio and isinstance(self.exchanges, Exchanges):
+            self.wait = RatioWait(context, self.peers, self.run_progress, self.exchanges)
         self.means = self.method.means
         self.meetings = self.method.meetings
         self.reductions = self.method.reductions
@@ -177,6 +186,10 @@ class Worker:
         }
         if members is not None:
             parts["members"] = members
+        if context.history:
+            observer = Observer(me, graph, self.peers, self.run_progress, context.history)
+            view.moment.readings.source = observer.read
+            parts["history"] = context.history
         if self.ledger is not None:
             self.ledger.attach(context, slots)
             parts["ledger"] = self.ledger
@@ -276,6 +289,11 @@ class Worker:
     def measured_step(self) -> AbstractContextManager[object]:
         """Return a context for a local step in this process, so that the ledger measures it."""
         return self.context.instrument.measured_step()
+
+    def tell_values(self, values: Mapping[str, float]) -> None:
+        """Give a user's schedule the numbers of a step, before `advance` counts that step."""
+        if self.context.history:
+            self.run_progress.values = {**self.run_progress.values, **values}
 
     def advance(self, steps: int, now_s: float) -> None:
         """Note that `steps` local steps are complete in total."""
@@ -396,8 +414,18 @@ class Worker:
         peer = self.peers.get(packet.message.src)
         if peer is not None and not self.membership.is_stale(peer, packet.message):
             self._dispatch(peer, packet)
-            self.momentum.adapt_to_rate(self.context.time)
+            self._adapt_momentum(has_lock=isinstance(packet.message, USES_STATE))
             self.wait.poll()
+
+    def _adapt_momentum(self, has_lock: bool) -> None:
+        """Follow the rate of exchanges, unless the steps wait so that it is the planned one."""
+        if not isinstance(self.wait, RatioWait):
+            self.momentum.adapt_to_rate(self.context.time)
+        elif has_lock and self.wait.has_lost_ratio:
+            before = self.slots.system
+            self.momentum.adapt_to_rate(self.context.time)
+            if self.slots.system is not before:
+                self.context.on_new_constants()
 
     def _dispatch(self, peer: Peer, packet: m.Packet) -> None:
         message = packet.message
@@ -423,14 +451,18 @@ class Worker:
         """Start the pairwise exchanges and averaging rounds that are due."""
         if self.finished or self.joining:
             return
+        if self.context.history and self.agenda.next_time <= self.context.time:
+            self.deferred.run("look", self.context.history.look, self.context.now_s)
         for peer in self.agenda.due(self.context.time, self.progress, self.peers.suspended):
             if not self.meetings.is_open:
                 self._contact(peer)
 
     def _contact(self, peer: int) -> None:
-        """Contact `peer`. If the graph has changed here, the present neighbours take turns."""
+        """Contact `peer`. If the schedule lacks the present neighbours, these take turns."""
         neighbours = self.peers.neighbours
-        if peer == EVERYONE or neighbours == self._first_neighbours:
+        is_informed = bool(self.agenda.moment.readings.met)
+        is_meant = peer in neighbours and (is_informed or neighbours == self._first_neighbours)
+        if peer == EVERYONE or is_meant:
             self.method.contact(peer)
         elif neighbours:
             self._turn += 1
@@ -514,6 +546,8 @@ class Worker:
         if vector is not None:
             self.slots.reset(self.dynamics.initial(vector), time)
         self.momentum.meter.start(time)
+        if self.context.history:
+            self.context.history.begin()
         for _ in self.agenda.due(time, self.progress):
             pass  # contacts that were due before this worker came
         self.means.rejoin_after_restart(up_to_date=True)

@@ -262,3 +262,31 @@ def test_steps_read_nothing_from_the_device(python: Python, tmp_path: Path, work
     readers = [name for log in logs for name in re.findall("READS(.*)", log)[0].split()]
     assert {*readers} <= {"_wait_for"}
     assert len(readers) <= 40 * (workers - 1)  # the worker that is ahead may wait, and a new size
+
+
+SIMULATION = """
+import sys, torch, decent
+
+seen = set()
+torch.nn.modules.module.register_module_forward_pre_hook(
+    lambda module, inputs: seen.add(inputs[0].device.type)
+    if isinstance(module, torch.nn.Linear) and torch.is_grad_enabled() else None
+)
+for method in sys.argv[1:]:
+    words = f"steps=3 workers=4 simulation.records=1 simulation.device=strict method={method}"
+    seen.clear()
+    try:
+        decent.run(settings=words.split(), simulate=True)
+    except decent.DecentError as error:
+        seen = {"refused" if "computes on the CPU" in str(error) else error}
+    print(*seen)
+"""
+
+
+def test_a_simulation_computes_on_its_device_or_refuses_it(strict: Path, tmp_path: Path) -> None:
+    methods = ["ideal", "dpsgd", "sgp", "relay", "epidemic", "qgm", "gossip", "all_reduce"]
+    methods += ["choco exchange.codec=sign", "noloco method.period=2", "dpsgd workers=70"]
+    command = [sys.executable, "-c", SIMULATION, *methods, "network"]
+    variables = os.environ | {"PYTHONPATH": str(strict)}
+    output = subprocess.check_output(command, env=variables, cwd=tmp_path, text=True)
+    assert output.splitlines() == ["strict"] * len(methods) + ["refused"]

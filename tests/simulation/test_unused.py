@@ -20,7 +20,7 @@ from click.testing import CliRunner
 
 from decent import execution, observe, simulation
 from decent.cli import main, options
-from decent.config import Config, Optimizer, load
+from decent.config import CompressorTable, Config, Optimizer, load
 from decent.config.averaging import Averaging
 from decent.errors import InputError, RuntimeFault
 from decent.files.records import Outcome
@@ -31,6 +31,7 @@ from decent.simulation import rounds, unused
 
 ROOT = Path(__file__).resolve().parents[2]
 OWN = Path(__file__).with_name("tiny_task.py")
+TERNARY = f"{ROOT}/examples/compressor.py:Ternary"
 
 DEFAULTS = Config()
 PLAIN = "workers=4 steps=4 task=ridge task.samples=16 task.features=12 simulation.records=1"
@@ -132,6 +133,8 @@ CHANGES = [
     Change("exchange.clip=0.001"),
     Change("exchange.max_open=1", "simulation.latency_s=0.1"),
     Change("exchange.wait=1", "simulation.latency_s=0.001 steps=12"),
+    Change(f"compressor.name={TERNARY}"),
+    Change("compressor.share=0.5", f"compressor={TERNARY}"),
     Change("runtime.threads=2"),
     Change("runtime.device=cuda:99"),
     Change("runtime.transport=ipc"),
@@ -199,7 +202,7 @@ WITHOUT_THEIR_PARTNER = [
 
 def all_keys() -> Iterator[str]:
     """Yield the key of every field of `Config`, of its tables, and of the optimizer's recipe."""
-    tables = {"optimizer": Optimizer()}
+    tables = {"optimizer": Optimizer(), "compressor": CompressorTable()}
     for name, default in (msgspec.structs.asdict(Config()) | tables).items():
         if isinstance(default, msgspec.Struct):
             yield from (f"{name}.{key}" for key in default.__struct_fields__)

@@ -42,6 +42,7 @@ class DriftTask:
         """local time after which a chunk has to be updated"""
         self.at = -math.inf
         """the local time of the next update"""
+        worker.context.on_new_constants = self._publish_residual
 
     def poll(self) -> None:
         """Update the stale parameter chunks if it is time, and the residual if it has changed."""

@@ -7,6 +7,7 @@ It ends when the training process ends, for whatever reason.
 Messages are dictionaries. The training process sends {do: …}:
 
     wake      a step is done that the communicator waits for
+    values    the numbers of a step, for a schedule of the user's own
     merge     round, weight, vector: take the mean over all workers
     taken     the training process has copied what this worker adds to the merge
     cut       take a checkpoint
@@ -248,6 +249,8 @@ class Communicator:
         for message in map(decode, self._messages()):
             if message["do"] == "merge":
                 self._begin_all_reduce(message)
+            elif message["do"] == "values":
+                self.worker.tell_values(message["values"])
             elif message["do"] == "taken":
                 self._showing = False
             elif message["do"] == "cut":

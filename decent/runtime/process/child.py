@@ -138,9 +138,10 @@ def train(config: Config) -> None:
     comparison = None
     with collecting_warnings() as notices:
         workers = config.make_topology().n
+        config = complete_config(config, workers)
+        world.set_current(replace(world.here(), config=config))
         training = _local_steps
         if config.method.name != "network":
-            config = complete_config(config, workers)  # for the step size of the simulation
             training = finder.load_object(ROUND_BASED, ConfigError)
         trainer = Trainer.of(config, me, workers)
         world.here().report({"doing": ""})

@@ -30,6 +30,7 @@ from decent.files.run_folder import RunFolder
 from decent.files.writing import read_stored
 from decent.learning.result import read_merged_workers
 from decent.learning.scaled_rates import joint_lr_scaling_power
+from decent.learning.task import complete_config
 from decent.model.arithmetic import arithmetic_environment
 from decent.model.model_file import load_state
 from decent.runtime.communicator.communicator import Communicator
@@ -86,6 +87,7 @@ def replay(run: Path, config: Config, until: StopCondition | None = None) -> lis
         )
     torch.set_num_threads(config.runtime.fixed_threads)
     n = config.make_topology().n
+    config = complete_config(config, n)
     if until is not None and until.worker >= n:
         raise ConfigError(f"--worker {until.worker}: this run has workers 0 to {n - 1}")
     exact = recorded_environments(run) == [arithmetic_environment()]

@@ -37,10 +37,13 @@ from decent.runtime.training_process.lifecycle import shutdown, start
 from decent.runtime.training_process.lifecycle.control import StopRequestPoller
 from decent.runtime.training_process.lifecycle.merger import Merger
 from decent.runtime.training_process.lifecycle.reporter import Reporter
+from decent.runtime.training_process.lifecycle.schedule_copy import ScheduleCopy
 from decent.runtime.training_process.lifecycle.state import WorkerSettings, WorkerState
 from decent.runtime.training_process.method import ExchangeMethod, choose_merge, choose_method
+from decent.runtime.training_process.metrics import metrics_as_numbers
 from decent.runtime.training_process.session import Session
 from decent.runtime.world import World, resolve
+from decent.schedule import is_own
 from decent.topology import Topology
 
 Vector = np.ndarray[Any, Any]
@@ -124,14 +127,17 @@ class Gossip:
         atexit.register(self.close)
 
         self._restore_checkpoint()
+        self._own_schedule: ScheduleCopy | None = None
         if settings.workers > 1 and self._state.group.is_first:
             start.join_peers(self._state, self._reporter, self._while_waiting)
+            if is_own(method.schedule):
+                self._own_schedule = ScheduleCopy(method.schedule)
         start.begin_training(self._state, self._reporter, steps)
 
     def step(self, **metrics: Any) -> None:
         """Count a local step and synchronise the model with peers; call it after each step.
 
-        `metrics` are scalars, which are written to metrics.jsonl.
+        `metrics` are scalars, which are written to metrics.jsonl. A schedule has them as `values`.
 
         Raises the communicator's error if it has failed, and InputError for a metric that is not a
         scalar or a change of the model that peers cannot follow.
@@ -145,6 +151,11 @@ class Gossip:
         self.world.readers.step(self.steps)
         state.end_first_batch()
         reports = time.perf_counter() > self._reporter.sent_s + REPORT_S
+        if self._own_schedule and state.is_training:
+            state.session.tell_values(metrics_as_numbers(metrics))
+            if warning := self._own_schedule.warning_after_step():
+                say(f"worker {self.world.me}: {warning}")
+                state.result.add_notice(warning)
         state.session.step(thorough=reports)
         written = state.metrics.step(self.steps, metrics)
         self._reporter.status["loss"] = written.get("loss", self._reporter.status.get("loss"))

@@ -9,8 +9,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from decent import dynamics as dynamics_package
 from decent import merge as merge_package
 from decent import schedule as schedule_package
@@ -32,7 +30,7 @@ from decent.schedule import (
     takes_means,
 )
 from decent.topology import Topology
-from decent.worker import codecs
+from decent.transport.configured import make_codec
 from decent.worker.codecs import Codec
 
 
@@ -73,6 +71,8 @@ def choose_method(
     if schedule:
         options = _options_of_user(config, "schedule", schedule)
         own_schedule = schedule_package.get(schedule, **options)
+        if (averaging or config.averaging) in rules.PERIODIC:
+            own_schedule = schedule_package.with_means(own_schedule)
         arguments["schedule.name"] = _name_for_rules(own_schedule)
     if dynamics:
         if isinstance(dynamics, str):
@@ -94,9 +94,11 @@ def choose_method(
         "dynamics": own_dynamics.name if own_dynamics else config.dynamics.name,
         "codec": config.exchange.codec,
     }
+    if config.compressor:
+        names["compressor"] = config.compressor.name.rpartition(":")[2]
     if config.averaging in rules.METHODS and isinstance(chosen, Everyone):
         names["every"] = chosen.every
-    codec = codecs.get(**msgspec.structs.asdict(config.exchange))
+    codec = make_codec(config)
     return ExchangeMethod(chosen, own_dynamics or config.make_dynamics(), codec, names, config)
 
 

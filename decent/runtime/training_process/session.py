@@ -128,6 +128,9 @@ class Session:
         """Whether a user has asked to end the run now, at any worker."""
         return self._is_finishing
 
+    def tell_values(self, values: Mapping[str, float]) -> None:
+        """Give the schedule the numbers of the step that is counted next."""
+
     def finish(self) -> None:
         """Ask all workers to end their training now."""
         self._is_finishing = True
@@ -424,6 +427,9 @@ class PeerSession(Session):
     def is_finishing(self) -> bool:
         return self._is_finishing or bool(self._shared.finishing)
 
+    def tell_values(self, values: Mapping[str, float]) -> None:
+        self._communicator.try_send(do="values", values=values)
+
     def finish(self) -> None:
         self._is_finishing = True
         self._communicator.send(do="finish")
@@ -458,6 +464,8 @@ class PeerSession(Session):
         else:
             self._model_sync.step(thorough)
             self._count_step()
+            if self._spec.settings.limits.keeps_ratio:
+                self._wait_for_exchanges()
         if not self._world.is_attached:  # whose workers keep together by `worker.parts`
             self._wait_for_communicator()
         if thorough:
@@ -485,16 +493,20 @@ class PeerSession(Session):
         if thorough:
             self._model_sync.check()
         copying_s = self._model_sync.hand_over_step()
-        start_s = time.perf_counter()
         self._count_step()
-        while shared.mixed_step != shared.steps:
-            if time.perf_counter() > start_s + 1e-6 * shared.wait_us:  # 0 if nobody is awaited
-                break
-            time.sleep(POLL_S)
+        self._wait_for_exchanges()
         start_s = time.perf_counter()
         if shared.mixed_step == shared.steps:
             self._copy_to_model()
         self._copying_s.append(copying_s + time.perf_counter() - start_s)
+
+    def _wait_for_exchanges(self) -> None:
+        shared = self._shared
+        start_s = time.perf_counter()
+        while shared.mixed_step != shared.steps:
+            if time.perf_counter() > start_s + 1e-6 * shared.wait_us:  # 0 if nobody is awaited
+                break
+            time.sleep(POLL_S)
 
     def _wait_for_communicator(self) -> None:
         """Keep very short steps from outrunning a communicator that waits for a core."""
@@ -885,7 +897,8 @@ def communicator_spec(
         checkpoint_every=runtime.checkpoint_every if world.phase == 1 else 0,
     )
     wait = 0.0 if runtime.record or world.ranks > 1 else method.config.wait
-    settings = replace(settings, limits=replace(settings.limits, wait=wait))
+    limits = replace(settings.limits, wait=wait, keeps_ratio=method.config.keeps_ratio)
+    settings = replace(settings, limits=limits)
     if world.is_attached and not has_spare_cores(world, trains_on_cpu):
         least = LEAST_EFFORT * torch.get_num_threads() if trains_on_cpu else SPARING
         limits = replace(settings.limits, effort=SPARING, least_effort=least)

@@ -219,6 +219,7 @@ def _scheduled_exchanges(
     blocks = in_blocks(schedule, view)
     if blocks is not None:
         return _EventBuffer(blocks).until
+    view.moment.readings.allow_only_graph()
     agenda = Agenda(schedule, view, means=True)
 
     def until(time: float) -> WorkerEvents:

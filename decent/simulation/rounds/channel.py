@@ -78,7 +78,7 @@ class Matrix:
         key = like.dtype, like.device, power
         if key not in self._tensors:
             entries = self.entries
-            if power > 1 or entries.nnz > DENSE_SHARE * self._channel.n**2:
+            if power > 1 or not like.is_cpu or entries.nnz > DENSE_SHARE * self._channel.n**2:
                 made = torch.from_numpy(np.linalg.matrix_power(entries.toarray(), power))
             else:
                 places = torch.from_numpy(np.stack([entries.row, entries.col]))
@@ -91,6 +91,8 @@ class Matrix:
 
 class Channel:
     """Moves rows between `n` workers that are all in this process, exactly and at no cost."""
+
+    codec = Codec()
 
     def __init__(self, n: int) -> None:
         self.n = n
@@ -117,6 +119,10 @@ class Channel:
     def mix(self, matrix: Matrix, rows: Tensor) -> Tensor:
         """Multiply `rows` by a doubly stochastic matrix."""
         return self.multiply(matrix, rows, 1)
+
+    def send(self, matrix: Matrix, rows: Tensor) -> tuple[Tensor, Tensor]:
+        """Return `rows` as they are sent, and the product of `matrix` with all such rows."""
+        return rows, self.multiply(matrix, rows, 1)
 
     def ends(self, edges: Ints) -> Ints:
         """Return the rows of this process's workers at the ends of `edges` [m, 2].
@@ -170,6 +176,10 @@ class EncodingChannel(Channel, ABC):
             rows = product
         return rows
 
+    def send(self, matrix: Matrix, rows: Tensor) -> tuple[Tensor, Tensor]:
+        self.exchanges += len(matrix.senders) / 2
+        return self._multiply(matrix, rows)
+
     def mix(self, matrix: Matrix, rows: Tensor) -> Tensor:
         if not (isinstance(self.codec, TopK | Sign) and matrix.is_symmetric):
             return self.multiply(matrix, rows, 1)
@@ -221,7 +231,7 @@ class EncodingChannel(Channel, ABC):
             raise ConfigError(
                 f'the codec "{self.codec.name}" compresses only averages with neighbours on an '
                 "undirected graph, but this method sends other messages",
-                remedy='use "int8", "fp16" or "bf16", or a method such as dpsgd',
+                remedy='use "int8", "fp16" or "bf16", or a method such as dpsgd or choco',
                 key="exchange.codec",
                 value=self.codec.name,
             )

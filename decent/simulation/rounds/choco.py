@@ -12,11 +12,12 @@ import torch
 from decent.simulation.rounds.encoding import top_k
 from decent.simulation.rounds.problem import Problem, Round, check_option
 from decent.topology.varying import static
+from decent.worker.codecs import Sign
 
 
 @dataclass(frozen=True)
 class Choco:
-    """CHOCO-SGD with top-k: a worker sends the `share` of its values that its neighbours lack most.
+    """CHOCO-SGD. Q is the codec "sign" or the run's compressor, or else the largest `share`.
 
         x_i ← x_i − η g_i(x_i)
         q_i = Q(x_i − x̂_i),    x̂_i ← x̂_i + q_i,    s_i ← s_i + Σ_j W_ij q_j
@@ -47,7 +48,11 @@ class Choco:
         for k in count():
             yield Round(x, k)
             x = x + problem.local_step(optimizer, x)
-            q = top_k(x - x_hat, self.share)
+            if isinstance(problem.channel.codec, Sign):
+                q, mixed = problem.send(W, x - x_hat)
+            else:
+                q = top_k(x - x_hat, self.share)
+                mixed = W @ q
             x_hat = x_hat + q
-            s = s + W @ q
+            s = s + mixed
             x = x + self.gamma * (s - x_hat)

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from decent.errors import ProtocolError
 from decent.worker.codecs import Array, Codec, DType, EncodedChunk, Sign, TopK
+from decent.worker.compressor import Compressed
 
 POSITION = np.dtype(np.uint32)
 SIGN_BLOCK = 256
@@ -40,6 +41,8 @@ class Encoding:
     @classmethod
     def of(cls, codec: Codec) -> Encoding:
         """Return the encoding for a codec of the configuration."""
+        if isinstance(codec, Compressed):
+            return _OwnEncoding(codec)
         if isinstance(codec, TopK):
             return cls(share=codec.share)
         return cls(_Signs() if isinstance(codec, Sign) else codec)
@@ -84,13 +87,26 @@ class Encoding:
         """Return `rows` [k, d] as a receiver decodes them, and the bytes of each message [k]."""
         size = rows.shape[1]
         dtype = numpy_dtype(rows)
-        if not len(rows) or (self.share == 1 and self.codec.sends_unchanged(dtype, size)):
+        is_lossy = self.share < 1 or isinstance(self.codec, Compressed)
+        if not len(rows) or (not is_lossy and self.codec.sends_unchanged(dtype, size)):
             counts = np.array([np.count_nonzero(row != 0) for row in rows.numpy(force=True)], int)
             sparse_bytes = counts * (dtype.itemsize + POSITION.itemsize)
             return rows, np.minimum(sparse_bytes, size * dtype.itemsize)
         payloads = [self.encode(row) for row in rows]
         decoded = torch.stack([self.decode(payload, rows) for payload in payloads])
         return decoded, np.array([payload.nbytes for payload in payloads])
+
+
+class _OwnEncoding(Encoding):
+    """Sends just the bytes of a user's compressor."""
+
+    codec: Compressed
+
+    def encode(self, row: Tensor) -> Array:
+        return self.codec.compress(row.numpy(force=True))
+
+    def decode(self, payload: Array, like: Tensor) -> Tensor:
+        return like.new_tensor(self.codec.expand(payload, like.shape[1]))
 
 
 def numpy_dtype(tensor: Tensor) -> DType:

@@ -26,18 +26,20 @@ class Epidemic:
     Decentralized Learning with Randomized Communication" (NeurIPS 2023), EL-Local.
     """
 
-    peers: int = 2
-    seed: int = 0
+    peers: int | None = None  # by default ⌈log₂ n⌉, as in the paper
+    seed: int | None = None  # by default the run's
 
     name: ClassVar[str] = "epidemic"
 
     def __post_init__(self) -> None:
-        check_option("peers", self.peers, self.peers >= 1, "at least 1")
+        if self.peers is not None:
+            is_count = isinstance(self.peers, int) and self.peers >= 1
+            check_option("peers", self.peers, is_count, "a whole number, at least 1")
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
         """Yield the workers' parameters, initially and after every round."""
         optimizer = problem.local()
-        random = stream(self.seed, "epidemic")
+        random = stream(problem.seed if self.seed is None else self.seed, "epidemic")
         x = problem.start
         for k in count():
             yield Round(x, k)
@@ -46,7 +48,7 @@ class Epidemic:
 
     def _draw_weights(self, n: int, random: np.random.Generator) -> sparse.coo_array:
         """Draw the targets of all workers, and return the weights with which these average."""
-        peers = min(self.peers, n - 1)
+        peers = min(self.peers or (n - 1).bit_length(), n - 1)
         hops = [[0, *(1 + random.choice(n - 1, peers, replace=False))] for _ in range(n)]
         senders = np.repeat(np.arange(n), 1 + peers)
         receivers = (senders + np.ravel(hops)) % n

@@ -14,7 +14,6 @@ from functools import partial
 from itertools import combinations
 from typing import Any
 
-import msgspec
 import torch
 from torch import Tensor
 
@@ -38,6 +37,7 @@ from decent.simulation.rounds.real import RealChannel
 from decent.simulation.rounds.run import check_averaging, mixing_matrices, summarise_graph
 from decent.simulation.rounds.trial import check_own_row
 from decent.topology import Topology
+from decent.transport.configured import make_codec
 from decent.worker import codecs
 
 
@@ -63,7 +63,7 @@ def training(config: Config, trainer: Trainer) -> Iterator[tuple[MeasuredGossip,
         check_own_row(make, trainer.worker, topology, mixing, config.steps, start.dtype)
     gossip = RoundsGossip(config, trainer, topology)
     with gossip:
-        codec = codecs.get(**msgspec.structs.asdict(config.exchange))
+        codec = make_codec(config)
         channel = RealChannel(trainer.worker, topology.n, codec, gossip.exchange)
         problem = _make_problem(config, trainer, topology, start, channel)
         yield gossip, _run_rounds(config, trainer, gossip, method, problem)
@@ -91,6 +91,7 @@ def _make_problem(
         weights=None if len({*weights}) == 1 else torch.tensor(weights, dtype=torch.float64),
         channel=channel,
         has_common_start=config.init == "common",
+        seed=config.seed,
     )
 
 
@@ -197,8 +198,8 @@ class OwnOptimizer(LocalOptimizer):
     """The optimizer of `trainer` for rows such as `like`, with the state of only one worker."""
 
     def __init__(self, trainer: Trainer, like: Tensor) -> None:
-        self._optimizer = make_local_optimizer(trainer.optimizer, 1, like, trainer.recipe)
-        self.state = self._optimizer.state
+        self.optimizer = make_local_optimizer(trainer.optimizer, 1, like, trainer.recipe)
+        self.state = self.optimizer.state
 
     def displacement(self, gradients: Tensor, workers: Tensor, points: Tensor) -> Tensor:
-        return self._optimizer.displacement(gradients, torch.zeros_like(workers), points)
+        return self.optimizer.displacement(gradients, torch.zeros_like(workers), points)

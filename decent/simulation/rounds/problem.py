@@ -64,6 +64,8 @@ class Problem:
     """moves values between workers; by default all are in this process, and messages are free"""
     has_common_start: bool = False
     """whether all workers know that they start from the same parameters"""
+    seed: int = 0
+    """of the run"""
 
     def __post_init__(self) -> None:
         n = self.objective.n
@@ -126,6 +128,14 @@ class Problem:
         `values` [n, n] are dense, or a sparse array of scipy, and the same in all processes.
         """
         return Matrix(values, self.channel)
+
+    def send(self, matrix: Matrix, rows: Tensor) -> tuple[Tensor, Tensor]:
+        """Compress `rows` to q with the run's codec or compressor. Return q and `matrix @ q`.
+
+        It is up to the method to make up for what q lacks.
+        """
+        self.channel.check_rows(rows)
+        return self.channel.send(matrix, rows)
 
     def ends(self, edges: ArrayLike) -> Tensor:
         """Return the row in `points` for each end of `edges` [m, 2] that is in this process."""

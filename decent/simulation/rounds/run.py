@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
-import msgspec
 import numpy as np
 from torch import Tensor
 
@@ -15,15 +15,17 @@ from decent.errors import ConfigError
 from decent.files.records import Outcome, TopologySummary, WorkerResult
 from decent.inputs.trust import is_import_path
 from decent.learning.local_optimizer import LocalOptimizer
+from decent.model.devices import find_device
 from decent.simulation import round_names, rounds
 from decent.simulation.rounds.problem import Problem, Round, rounds_to_record
 from decent.simulation.rounds.simulated import Clocks, SimulatedChannel
+from decent.simulation.rounds.steps import WithPeriod
 from decent.simulation.simulated_run import Costs, Watch
 from decent.simulation.stacked_run import StackedRun
 from decent.topology import Topology, varying
 from decent.topology.edges import check_matrix_size
 from decent.topology.varying import Varying
-from decent.worker import codecs
+from decent.transport.configured import make_codec
 
 REFRESH_S = 0.2
 """Seconds between two updates of the live view."""
@@ -100,13 +102,15 @@ class RoundsRun(StackedRun):
             )
         check_averaging(config)
         self.method = rounds.get(config.method.name, **config.method.options)
-        points = self.initial_points().contiguous()
+        device = find_device(config.simulation.device)
+        self.objective = self.objective.to(device)
+        points = self.initial_points().to(device).contiguous()
         step_from_theory = hasattr(self.objective, "mu") and config.optimizer is None
         all_equal = bool((self.weights == self.weights[0]).all())
         self._uses_optimizer = False
         self._model_bytes = points[0].nbytes
         self.clocks = Clocks(config, self.topology)
-        codec = codecs.get(**msgspec.structs.asdict(config.exchange))
+        codec = make_codec(config)
         self.channel = SimulatedChannel(self.clocks, codec)
         self.problem = Problem(
             self.objective,
@@ -117,6 +121,7 @@ class RoundsRun(StackedRun):
             weights=None if all_equal else self.weights,
             channel=self.channel,
             has_common_start=config.init == "common",
+            seed=config.seed,
         )
         self.latest = Round(points, 0, 0)
 
@@ -153,8 +158,14 @@ class RoundsRun(StackedRun):
             **super().details(),
             "unused": self._unused_keys(),
             "topology": summarise_graph(self.config, self.problem, self._models_per_step()),
-            "notices": [BYPASSED] if self._bypasses else [],
+            "notices": [*self._notices()],
         }
+
+    def _notices(self) -> Iterator[str]:
+        if self._bypasses:
+            yield BYPASSED
+        if isinstance(self.method, WithPeriod) and self.method.period > self.config.steps:
+            yield f"the run is shorter than method.period = {self.method.period}. Lower that"
 
     def _models_per_step(self) -> float:
         """Return how many models a worker has sent for each of its steps."""
@@ -171,7 +182,7 @@ class RoundsRun(StackedRun):
             if not is_import_path(self.config.task.name):
                 keys.append("task.lr")
         if hasattr(self.task, "objective"):
-            keys += ["batch_size", "simulation.device"]
+            keys.append("batch_size")
         return keys
 
     @property

@@ -23,7 +23,10 @@ from typing import Any, NamedTuple
 import msgspec
 import numpy as np
 
-from decent.errors import ProtocolError
+from decent.errors import ConfigError, ProtocolError
+from decent.worker.codecs import Codec
+from decent.worker.compressor import Compressed
+from decent.worker.contacts.history import SAMPLE
 from decent.worker.context import Context
 from decent.worker.continuous import dense, sparse
 from decent.worker.continuous.common import LARGEST, UNIT, CommonModel
@@ -77,13 +80,18 @@ class EdgeModel:
     Call `encode` and `mix` only while holding the state's lock. One of the two ends `is_first`.
     """
 
-    def __init__(self, context: Context, slots: Slots, is_first: bool) -> None:
+    def __init__(
+        self, context: Context, slots: Slots, is_first: bool, codec: Codec | None = None
+    ) -> None:
+        self._own_code = codec if isinstance(codec, Compressed) else None
         self._is_first = is_first
         self._context = context
         self._slots = slots
         is_large = slots.values >= context.limits.dense_from
         self.has_dense_code = is_large and slots.array.dtype == np.float32
         pieces = max(1, min(PIECES, slots.values // context.limits.gossip_piece))
+        if self._own_code:  # which may need as many bytes as the values have
+            pieces = slots.chunks
         self.z = CommonModel(slots, context.run_loop if self.has_dense_code else None, pieces)
         self.generation = 0
         self.pieces = [Piece() for _ in self.z.spans]
@@ -131,8 +139,27 @@ class EdgeModel:
                 terms = m.Terms(0, 0.0, mixes, self.checksum(piece))
                 return Half(terms, np.zeros(1, np.uint8), _no_change())
             weight = 1.0
+        if mixes and self._own_code:
+            return self._own_half(piece, changes, weight, self._own_code)
         layers, payload, vector = self._compress(changes, bits=1 if mixes else 2)
         return Half(m.Terms(layers, weight, mixes, self.checksum(piece)), payload, vector)
+
+    def _own_half(
+        self, piece: int, changes: Changes, weight: float, code: Compressed
+    ) -> Half | None:
+        """Return a half in the user's code, or None if its values have diverged."""
+        payload = code.compress(changes.values) if changes.norm else np.zeros(0, np.uint8)
+        if payload.nbytes > largest_frame(self._slots.chunk, self._slots.array.dtype):
+            raise ConfigError(
+                f"the compressor {code.title} has made {payload.nbytes:,} bytes of "
+                f"{changes.values.size:,} values",
+                remedy="use fewer bytes than the values have",
+            )
+        terms = m.Terms(min(1, payload.size), weight, True, self.checksum(piece))
+        try:
+            return self.decode(piece, terms, payload if payload.size else np.zeros(1, np.uint8))
+        except ProtocolError:
+            return None
 
     def _approach(self, changes: Changes, before: float) -> tuple[Changes, float | None]:
         """Return what to send while z approaches the model, and the new `Piece.distance`."""
@@ -170,9 +197,18 @@ class EdgeModel:
             return Half(terms, payload, sparse.decode(terms.layers, payload, size))
         if not terms.layers:
             return Half(terms, payload, _no_change())
+        if terms.mixes and self._own_code:
+            return Half(terms, payload, _in_integers(self._own_code.expand(payload, size)))
         if not self.has_dense_code:
             raise ProtocolError("malformed exchange: this model has no dense code")
         return Half(terms, payload, dense.decode(terms.layers, payload, size))
+
+    def squared_distance(self, piece: int, ours: Half, theirs: Half) -> float:
+        """Estimate ‖q_i − q_j‖² from a sample. It lacks what the code has left out."""
+        size = self.z.size(piece)
+        stride = size // SAMPLE | 1
+        difference = _sample(ours.vector, size, stride) - _sample(theirs.vector, size, stride)
+        return size * float(np.mean(np.square(difference, dtype=float)))
 
     def mix(self, piece: int, ours: Half, theirs: Half) -> tuple[Vector, Vector]:
         """Complete an exchange. Return what the two halves have added to z, ours first."""
@@ -250,6 +286,23 @@ def _in_thirds(values: Array, largest: Array) -> Changes:
     """
     scales = np.repeat(np.maximum(2 / 3 * largest, RESOLUTION), m.GROUP)[: values.size]
     return Changes.of(np.clip(np.rint(values / scales), -1, 1) * scales)
+
+
+def _sample(vector: Vector, size: int, stride: int) -> Array:
+    """Return every `stride`-th value of a half."""
+    if isinstance(vector, DenseVector):
+        return vector.sample(0, stride, RESOLUTION)
+    values = np.zeros(-(-size // stride))
+    is_seen = vector.positions % stride == 0
+    values[vector.positions[is_seen] // stride] = RESOLUTION * vector.integers[is_seen]
+    return values
+
+
+def _in_integers(values: Array) -> SparseVector:
+    if not np.abs(values).max() < LARGEST:
+        raise ProtocolError("malformed exchange: a value is too large")
+    positions = np.flatnonzero(values)
+    return SparseVector(positions, np.rint(values[positions] / RESOLUTION).astype(np.int64))
 
 
 def _stored(half: Half | None) -> list[Any] | None:

@@ -93,7 +93,7 @@ class EdgeGossip:
         self._waits = False  # for the guard of the state
 
     def _new_edge(self, peer: Peer) -> Edge:
-        model = EdgeModel(self.context, self.slots, is_first=self.context.me < peer.id)
+        model = EdgeModel(self.context, self.slots, self.context.me < peer.id, self.mixing.codec)
         edge = self.edges[peer.id] = Edge(peer, model, self._new_stream(peer))
         self._turns.append(edge)
         return edge
@@ -151,7 +151,9 @@ class EdgeGossip:
         if peer.state != "alive" or not peer.is_handshake_complete:
             state = "expected" if peer.state == "alive" else peer.state
             self.context.stats.skipped[f"peer {state}"] += 1
+            self.context.note_contact(peer.id, "skipped")
         else:
+            self.context.note_contact(peer.id, "open")
             edge.is_wanted = True
             self._begin_round_if_due(edge)
 
@@ -420,6 +422,10 @@ class EdgeGossip:
         if not (ours.terms.mixes and theirs.terms.mixes):
             return
         size = model.z.size(piece)
+        if context.history:
+            context.history.on_mixed(
+                edge.peer.id, piece, model.squared_distance(piece, ours, theirs)
+            )
         context.stats.values_mixed += size
         self.mixing.meter.count(size / self.slots.values, context.time)
         if edge.is_idle:
@@ -450,6 +456,8 @@ class EdgeGossip:
         self._announce_generation(edge)
 
     def _begin_generation(self, edge: Edge, generation: int) -> None:
+        if not edge.is_idle:
+            self.context.note_contact(edge.peer.id, "failed")
         edge.model.begin_generation(generation)
         edge.stream = self._new_stream(edge.peer)
         edge.round = 0
@@ -466,6 +474,7 @@ class EdgeGossip:
         """Keep the open exchanges with a dead `peer`: they are completed if it is heard again."""
         if edge := self.edges.get(peer.id):
             edge.late.update(edge.stream.in_flight)
+            self.context.note_contact(peer.id, "failed")
 
     def forget(self, peer: int) -> None:
         """Begin a new generation with a `peer` that has restarted."""

@@ -13,7 +13,7 @@ at once, the exchange of the worker with the lower number goes on.
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any
@@ -29,6 +29,8 @@ from decent.worker.peers.peer import EXCHANGE_FIELDS, Exchange, Peer, ReplyCache
 from decent.worker.wire import messages as m
 
 STARTED_AT_ONCE = "both ends started at once"
+PASSING = "peer expected", "edge busy", "too many open", "bandwidth", STARTED_AT_ONCE
+"""the reasons to skip a contact that go away by themselves"""
 PATIENCE = 4
 """timeouts after which an exchange counts as settled although the peer has not said so"""
 
@@ -42,6 +44,8 @@ class Exchanges:
         self.peers = peers
         self.slots = mixing.slots
         self.open: dict[int, Exchange] = {}
+        self.queued: Counter[int] | None = None
+        """by peer, the contacts that wait for their edge; None if such contacts are skipped"""
 
     def start(self, peer: Peer) -> None:
         """Start an exchange with `peer`, or count the reason why it is skipped."""
@@ -54,7 +58,21 @@ class Exchanges:
         self._open_exchange(peer, chunks, seq=peer.seq, mix=mix, started=self.context.time)
         peer.seq += 1
         self.context.stats.started += 1
+        self.context.note_contact(peer.id, "open")
         self._send_more_chunks(peer)
+
+    def start_queued(self) -> None:
+        """Try one waiting contact on each edge."""
+        assert self.queued is not None
+        for peer in [*self.queued]:
+            self.queued -= Counter([peer])
+            if peer in self.peers:
+                self.start(self.peers[peer])
+
+    def skip_queued(self) -> None:
+        if self.queued:
+            self.context.stats.skipped["edge busy"] += self.queued.total()
+            self.queued.clear()
 
     def _send_more_chunks(self, peer: Peer) -> None:
         """Send further chunks as soon as the optimizer releases the parameters."""
@@ -77,7 +95,12 @@ class Exchanges:
         return exchange
 
     def _skip_exchange(self, peer: Peer, reason: str) -> None:
+        if self.queued is not None and reason in PASSING:
+            self.queued[peer.id] += 1
+            self.context.stats.started -= reason == STARTED_AT_ONCE  # it will count again
+            return
         self.context.stats.skipped[reason] += 1
+        self.context.note_contact(peer.id, "skipped")
         self.context.trace("skip", peer=peer.id, reason=reason)
 
     def _reason_to_skip(self, peer: Peer) -> str | None:
@@ -325,6 +348,7 @@ class Exchanges:
         if exchange is None:
             return
         self.context.stats.abandoned += 1
+        self.context.note_contact(peer.id, "failed")
         in_flight = sorted(exchange.in_flight)
         self.context.trace(
             "fault",

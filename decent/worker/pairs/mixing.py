@@ -193,6 +193,8 @@ class ChunkMixer(Checkpointed):
         if squared is None:
             self.fail_if_not_finite(chunk, ours)
             raise ProtocolError(NOT_FINITE)
+        if self.context.history:
+            self.context.history.on_mixed(packet.message.src, chunk, float(squared))
         self.context.stats.values_mixed += difference.size
         values = difference.size if ours is None else ours.size
         self.meter.count(values / self.slots.values, time)

@@ -257,6 +257,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
     ended: bool = False
     finish: bool = False
     change: Weight = 0.0
+    loss: Real | None = None
 
     @property
     def step(self) -> int:

@@ -13,8 +13,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from decent.errors import ConfigError
+from decent.config import load
+from decent.errors import ConfigError, InputWarning
 from decent.learning.objective import consensus_distance
+from decent.simulation import simulate
 from decent.simulation.rounds import DPSGD, SGP, Choco, Epidemic, QuasiGlobalMomentum, RelaySGD, get
 from decent.simulation.rounds.relay import spanning_tree
 from decent.topology import Topology, family
@@ -141,3 +143,19 @@ def test_the_tree_of_relay_sgd_is_shallow(name: str, diameter: int) -> None:
 def test_impossible_options_are_refused(name: str, option: str, value: int) -> None:
     with pytest.raises(ConfigError, match=f"method.{option} = {value} is not possible"):
         get(name, **{option: value})
+
+
+def last_loss(*words: str) -> float:
+    config = load(None, ["steps=20", "task.hidden=4", "simulation.records=1", *words])
+    return simulate(config)["merged"]["loss"]
+
+
+def test_the_defaults_are_those_of_the_papers() -> None:
+    assert last_loss("method=sgp") == last_loss("method=sgp", "method.rounds=one_peer_exponential")
+    assert last_loss("method=sgp", "topology=ring") == last_loss(
+        "method=sgp", "method.rounds=static"
+    )
+    epidemic = "method=epidemic", "seed=5"
+    assert last_loss(*epidemic) == last_loss(*epidemic, "method.seed=5", "method.peers=3")
+    with pytest.warns(InputWarning, match="qgm replaces"):
+        assert last_loss("method=qgm", "optimizer.momentum=0.9") == last_loss("method=qgm")

@@ -1,0 +1,1 @@
+"""What lies between a schedule and the exchanges that it asks for."""
