@@ -84,7 +84,7 @@ class Matcha:
     MATCHA (Wang et al. 2019) also optimises the matchings' shares, which are equal here.
     """
 
-    budget: float = 0.25
+    budget: float = 0.33
 
     def contacts(self, view):
         known = None
@@ -103,7 +103,7 @@ class Matcha:
 class LateMeans:
     """Gossip, but take means over all workers in the last tenth (Zhu et al. 2025)."""
 
-    every: int = 5
+    every: int = 3
 
     def contacts(self, view):
         for step in count(1):

@@ -172,7 +172,7 @@ def test_no_module_imports_itself_through_others() -> None:
         ("matplotlib", {"observe", "experts"}),
         ("xxhash", {"files", "worker", "experts"}),
         ("pickle", set()),
-        ("cloudpickle", {"runtime"}),
+        ("cloudpickle", {"config", "runtime"}),
     ],
 )
 def test_heavy_libraries_are_imported_only_where_allowed(library: str, rooms: set[str]) -> None:

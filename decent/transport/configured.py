@@ -23,7 +23,7 @@ from decent.system import WINDOWS
 from decent.topology import Topology
 from decent.topology.capacity import CHUNK
 from decent.worker import Limits, RunSettings, codecs
-from decent.worker.compressor import Compressed
+from decent.worker.gossip.compressor import Compressed
 
 REMOTE_KIB = CHUNK * 4 // 1024
 """size of a chunk between machines. Other messages, heartbeats among them, wait while one is

@@ -35,7 +35,7 @@ from decent.worker.means.reductions import FIRST_MEAN
 from decent.worker.memos import Memos
 from decent.worker.methods import make_method
 from decent.worker.methods.base import WorkerParts
-from decent.worker.mixing_meter import MixingMeter
+from decent.worker.methods.mixing_meter import MixingMeter
 from decent.worker.pace import AdaptiveMomentum, RateMeter, check_system
 from decent.worker.pairs.exchanges import Exchanges
 from decent.worker.pairs.mixing import ChunkMixer

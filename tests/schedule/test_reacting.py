@@ -132,7 +132,7 @@ def test_each_schedule_does_what_it_says() -> None:
         for step, peer in contacts(agenda_of("Matcha", worker=me)):
             rounds[step].add_edge(me, peer)
     assert all(len(each) == 4 and nx.is_regular(each) for each in rounds if each)
-    assert np.mean([len(each.edges) / 6 for each in rounds]) == pytest.approx(0.25, abs=0.05)
+    assert np.mean([len(each.edges) / 6 for each in rounds]) == pytest.approx(0.33, abs=0.05)
 
 
 @given(st.sampled_from(NAMES), st.lists(st.integers(0, 30), max_size=3))

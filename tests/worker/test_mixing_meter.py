@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from decent.worker.mixing_meter import MixingMeter
+from decent.worker.methods.mixing_meter import MixingMeter
 
 from .linked import LinkedRun
 

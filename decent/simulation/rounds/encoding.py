@@ -13,7 +13,7 @@ from torch import Tensor
 
 from decent.errors import ProtocolError
 from decent.worker.codecs import Array, Codec, DType, EncodedChunk, Sign, TopK
-from decent.worker.compressor import Compressed
+from decent.worker.gossip.compressor import Compressed
 
 POSITION = np.dtype(np.uint32)
 SIGN_BLOCK = 256

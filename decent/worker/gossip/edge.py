@@ -25,13 +25,13 @@ import numpy as np
 
 from decent.errors import ConfigError, ProtocolError
 from decent.worker.codecs import Codec
-from decent.worker.compressor import Compressed
 from decent.worker.contacts.history import SAMPLE
 from decent.worker.context import Context
 from decent.worker.continuous import dense, sparse
 from decent.worker.continuous.common import LARGEST, UNIT, CommonModel
 from decent.worker.continuous.dense import Changes, DenseVector
 from decent.worker.continuous.sparse import SparseVector
+from decent.worker.gossip.compressor import Compressed
 from decent.worker.slots import Array, Slots
 from decent.worker.wire import messages as m
 from decent.worker.wire.frames import largest_frame

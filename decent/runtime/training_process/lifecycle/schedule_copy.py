@@ -10,7 +10,6 @@ from contextlib import suppress
 from typing import Any
 
 import cloudpickle
-import xxhash
 
 from decent.schedule import Schedule
 
@@ -49,5 +48,5 @@ class ScheduleCopy:
         digests = {}
         for name, value in (variables | {"its variables": self._schedule}).items():
             with suppress(Exception):  # an imported module may refer to anything
-                digests[name] = xxhash.xxh3_64_intdigest(cloudpickle.dumps(value))
+                digests[name] = hash(cloudpickle.dumps(value))
         return digests
