@@ -12,9 +12,11 @@ from typing import Any
 import pytest
 
 import decent
-from decent.errors import TaskError
+from decent.config import load as load_config
+from decent.errors import TaskError, UntrustedCode
 from decent.execution import make_plan
 from decent.inputs.finder import load_object
+from decent.launcher.resume import check_trusted
 
 TASK = """
 import torch
@@ -96,3 +98,8 @@ def test_a_run_is_named_after_the_task_that_it_trains(
     Path("own.py").write_text(TASK)
     Path("study.toml").write_text("steps = 5")
     assert make_plan(source, [f"task={task}"], real=False).title.startswith(f"{name} · ")
+
+
+def test_a_compressor_in_a_copied_folder_needs_trust(tmp_path: Path) -> None:
+    with pytest.raises(UntrustedCode, match=r"stranger\.py:Signs"):
+        check_trusted(tmp_path, load_config(None, ["compressor=stranger.py:Signs"]))

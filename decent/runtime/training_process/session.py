@@ -479,7 +479,7 @@ class PeerSession(Session):
 
     @property
     def mixed_workers(self) -> int:
-        """The number of workers that share the noise of a step (see `worker.methods.mixing_meter`)."""
+        """The number of workers that share the noise of a step (see `MixingMeter`)."""
         return max(1, self._shared.mixed_workers)
 
     @property
