@@ -3,7 +3,7 @@
     python examples/diffusion_experts.py            handwritten digits of 8 × 8 pixels
     python examples/diffusion_experts.py clothes    Fashion-MNIST, from dataset-fashion-mnist
 
-Further arguments are passed on to `decent experts partition`, such as `--set partition.experts=8`.
+Further arguments are passed on to `decent experts run`, such as `--set partition.experts=8`.
 """
 
 import shlex
@@ -24,9 +24,6 @@ def experts(*arguments: str) -> None:
 options = sys.argv[1:]
 source = options.pop(0) if options and not options[0].startswith("-") else "digits"
 folder = time.strftime("runs/experts-%Y%m%d-%H%M%S")
-experts("partition", source, "-o", folder, "--set", "data.conditional=true", *options)
-experts("train", folder)
-experts("router", folder)
-experts("sample", folder, "--label", "all", "-n", "100", "-o", f"{folder}/samples.png")
+experts("run", source, "-o", folder, "--set", "data.conditional=true", *options)
 experts("train", folder, "--dense")
 experts("evaluate", folder)

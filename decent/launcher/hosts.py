@@ -52,11 +52,7 @@ def launch(
 ) -> int:
     """Run `decent worker` with `arguments` on each host, and return the highest exit code. The
     summary is written to a file, or to our standard output."""
-    if WINDOWS:
-        raise ConfigError(
-            "--hosts runs this machine's Python on the hosts, so it does not work on Windows",
-            remedy="use --invite, or run decent worker on each machine",
-        )
+    check_system()
     token = secrets.token_urlsafe(24)
     running: dict[str, subprocess.Popen[str]] = {}
     readers = []
@@ -139,8 +135,7 @@ def ssh_commands(hosts: Sequence[Host], arguments: Sequence[str]) -> dict[str, l
     found: dict[str, list[str]] = {}
     first = 0
     total = sum(host.workers for host in hosts)
-    port = PORTS[0] + secrets.randbelow(PORTS[1] - PORTS[0])
-    rendezvous = f"{host_address(hosts[0].name)}:{port}" if hosts else ""
+    rendezvous = new_rendezvous(hosts[0].name) if hosts else ""
     for host in hosts:
         last = first + host.workers - 1
         own = ["--place", f"{first}-{last}", "-n", str(total), "--rendezvous", rendezvous]
@@ -152,6 +147,25 @@ def ssh_commands(hosts: Sequence[Host], arguments: Sequence[str]) -> dict[str, l
         found[f"{host.name}:{first}"] = [*_ssh_client(), *OPTIONS, host.name, remote_command]
         first = last + 1
     return found
+
+
+def new_rendezvous(host: str) -> str:
+    """Return the address of a host with a random port, as HOST:PORT."""
+    return f"{host_address(host)}:{secrets.choice(range(*PORTS))}"
+
+
+def ssh_command(host: str, words: Sequence[str]) -> list[str]:
+    """Return the command that runs `words` at `host`."""
+    return [*_ssh_client(), *OPTIONS, host, f"exec {shlex.join(words)}"]
+
+
+def check_system() -> None:
+    """Raise ConfigError if this machine cannot start decent at others."""
+    if WINDOWS:
+        raise ConfigError(
+            "--hosts runs this machine's Python on the hosts, so it does not work on Windows",
+            remedy="use --invite, or run decent worker on each machine",
+        )
 
 
 def _ssh_client() -> list[str]:

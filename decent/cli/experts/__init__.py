@@ -273,6 +273,56 @@ def router(folder: Path, from_experts: int | None, device: str, as_json: bool, a
         _print_report(router_report(folder, device), as_json, tables.render_calibration)
 
 
+@experts.command(short_help="Train a whole ensemble, here or on several hosts.")
+@click.argument("source", metavar="SETTINGS.toml | NAME | FOLDER")
+@click.option(
+    "-o", "--out", type=FILE, metavar="DIR", help="Folder of the ensemble.  [runs/experts-NAME]"
+)
+@click.option(
+    "--hosts", metavar="HOST:WORKERS,…", help="Train on these hosts, by ssh. May also be a file."
+)
+@options.option_group(options.settings, options.devices, options.trusted_code)
+@click.pass_context
+def run(
+    ctx: click.Context,
+    source: str,
+    out: Path | None,
+    hosts: str | None,
+    settings: tuple[str, ...],
+    device: str,
+) -> None:
+    """Partition the data, train the common model, the experts and the router, and draw samples.
+
+    Hosts train the common model by gossip, and then each expert alone. They need no common folder.
+    Repeat the command to continue after an interruption.
+
+    \b
+      decent experts run digits
+      decent experts run clothes --hosts berlin,me@oslo:2
+    """
+    from decent.cli.experts import whole_job
+    from decent.experts.folder import manifest
+    from decent.experts.model.records import ROUTER
+    from decent.experts.model.settings import read_settings
+
+    folder = out or Path("runs", f"experts-{Path(source).stem}")
+    machines = whole_job.check_machines(hosts, device)
+    if (folder / manifest.FILE).exists():
+        whole_job.check_same_settings(folder, source, settings)
+    else:
+        ctx.invoke(partition, source=source, out=folder, settings=settings)
+    if machines:
+        whole_job.train_on_hosts(folder, machines, device)
+    else:
+        ctx.invoke(train, folder=folder, device=device)
+        _train_networks(folder, [ROUTER], device=device)
+    samples = whole_job.file_of_samples(folder)
+    if samples and not samples.exists():
+        label = "all" if read_settings(folder).data.conditional else None
+        ctx.invoke(sample, folder=folder, out=str(samples), count=100, label=label)
+    click.echo(f"the ensemble is in {folder}. To draw from it: decent experts sample {folder}")
+
+
 experts.add_command(owners.learn)
 experts.add_command(owners.combine)
 experts.add_command(sample)

@@ -351,7 +351,7 @@ def read_data(settings: Settings, folder: Path, tell: Tell = decoding.ignore_mes
             decoding.write_image_archive, items, source, archive, tell, check, captions
         )
         finder.make_by_name("data", source, {source: gather}, options, TaskError)
-    return replace(sources.load(str(archive)), name=source)
+    return replace(sources.load(str(archive), range=options.get("range")), name=source)
 
 
 def find_source_images(

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import msgspec
 import torch
 from torch import Tensor, nn
+from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils.flop_counter import FlopCounterMode
 
 from decent.experts.folder.partition import Partition
@@ -108,6 +109,11 @@ def multiply_adds(module: nn.Module, shape: Sequence[int], condition: Tensor | N
     """
     like = next(module.parameters(), torch.zeros(()))
     x = torch.zeros(1, *shape, dtype=like.dtype, device=like.device)
-    with evaluation_mode(module), FlopCounterMode(display=False) as counter:
+    # torch counts the plain form of attention on all devices, but not the kernel for CPUs.
+    with (
+        evaluation_mode(module),
+        sdpa_kernel(SDPBackend.MATH),
+        FlopCounterMode(display=False) as counter,
+    ):
         module(*inputs_on_device(x.device, x, torch.full_like(x.flatten()[:1], 0.5), condition))
     return int(counter.get_total_flops()) // 2

@@ -1,0 +1,138 @@
+"""`decent experts run`. A host is a home folder, which a script in the place of ssh enters."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import numpy as np
+import psutil
+import pytest
+from cli.conftest import decent
+from sklearn.datasets import load_digits
+
+from decent.errors import RuntimeFault
+from decent.experts.folder import store
+from decent.experts.launch.mirror import PIECE_BYTES, LocalFiles, mirror
+
+SSH = """#!/bin/sh
+[ $1 = -G ] && echo hostname 127.0.0.1 && exit
+[ $5 = off ] && exit 255
+export HOME=$PWD/$5
+mkdir -p $HOME && cd && echo $$ > pid && echo Welcome && eval "$6"
+"""
+SETTINGS = """
+data = { source = "digits.npz", latent = "none", conditional = true, options.range = [0, 16] }
+partition.experts = 3
+common.steps = 2400
+expert = { steps = 4000, options = { width = 16, depth = 1 } }
+router = { steps = 20, options = { width = 16, depth = 1 } }
+sampling = { steps = 2, preview_every = 0 }
+"""
+OUT = Path("runs/experts-job")
+LOG = Path("log")
+Start = Callable[[str], subprocess.Popen[bytes]]
+
+
+@pytest.fixture
+def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
+    monkeypatch.chdir(tmp_path)
+    Path("ssh").write_text(SSH)
+    monkeypatch.setenv("DECENT_SSH", "sh ssh")
+    Path("job.toml").write_text(SETTINGS)
+    digits = load_digits()
+    np.savez("digits.npz", x=digits.images[:, None], labels=digits.target)
+    started = []
+
+    def start(hosts: str) -> subprocess.Popen[bytes]:
+        command = [sys.executable, "-m", "decent", "experts", "run", "job.toml", "--hosts", hosts]
+        with LOG.open("w") as log:
+            started.append(subprocess.Popen(command, stdout=log, stderr=log))
+        return started[-1]
+
+    yield start
+    for each in started:
+        each.kill()
+
+
+def wait_for(pattern: str, process: subprocess.Popen[bytes]) -> Path:
+    while True:
+        with suppress(StopIteration, FileNotFoundError):
+            return next(Path().glob(pattern))
+        assert process.poll() is None, LOG.read_text()
+        time.sleep(0.02)
+
+
+def switch_off(host: str) -> None:
+    agent = psutil.Process(int(Path(host, "pid").read_text()))
+    for each in [agent, *agent.children(recursive=True)]:
+        with suppress(psutil.NoSuchProcess):
+            each.kill()
+
+
+@pytest.mark.real
+@pytest.mark.timeout(900)
+def test_a_host_is_lost_in_each_phase(start: Start) -> None:
+    process = start("a,b,off,c,d")
+    wait_for("a/.decent/experts/*/common-*/workers/0/checkpoints/*.pt", process)
+    switch_off("a")
+    name = wait_for(f"{OUT}/training/expert_*/workers/0/checkpoints/*.pt.xxh3", process).parts[3]
+    [line] = [each for each in LOG.read_text().splitlines() if each.endswith(f"trains {name}")]
+    switch_off(line[0])
+    assert process.wait() == 0, LOG.read_text()
+    for words in ("off is left out", "d: sending the data", "a is left out", f"continues {name}"):
+        assert words in LOG.read_text()
+    assert store.record(OUT / "common").workers == 4
+    assert (OUT / "samples.png").is_file()
+    assert {each.parts[0] for each in Path().glob("*/.decent/experts/*")} == {"a", line[0]}
+
+    moved = store.record(OUT / name).digest
+    shutil.rmtree(OUT / name)
+    done = decent("experts", "run", "job.toml")
+    assert done.exit_code == 0, done.stderr
+    assert store.record(OUT / name).digest == moved  # so it has trained alone, on the same data
+    assert (
+        "expert.steps = 4000, not 9"
+        in decent("experts", "run", "job.toml", "--set", "expert.steps=9").stderr
+    )
+
+
+@pytest.mark.real
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_the_same_command_continues_in_each_phase(start: Start) -> None:
+    assert start("off").wait() == 1
+    assert "no host is left" in LOG.read_text()
+    for folder in ("a/.decent/experts/*/common-*", f"{OUT}/training/expert_*"):
+        process = start("a,b")
+        wait_for(f"{folder}/workers/0/checkpoints/*.pt.xxh3", process)
+        process.send_signal(signal.SIGINT)
+        assert process.wait(30) == 130
+    assert "sending the data" not in LOG.read_text()
+    assert "resum" in next(Path().glob("a/.decent/experts/*/common.log")).read_text()
+    assert start("c:2").wait() == 0, LOG.read_text()
+    assert "c continues expert_" in LOG.read_text()
+
+
+@pytest.mark.parametrize("size", [0, 1, PIECE_BYTES, PIECE_BYTES + 1])
+def test_only_what_differs_is_copied(size: int, tmp_path: Path) -> None:
+    source, target = LocalFiles(tmp_path / "a"), LocalFiles(tmp_path / "b")
+    for files, name in [(source, "x/same"), (target, "x/same"), (target, "x/old")]:
+        files.write(name, 0, b"1")
+    content = np.random.default_rng(0).bytes(size)
+    (tmp_path / "a/x/new").write_bytes(content)
+    before = (tmp_path / "b/x/same").stat().st_ino
+    mirror(source, target, ["x"])
+    assert {each.name: each.read_bytes() for each in (tmp_path / "b/x").iterdir()} == {
+        "same": b"1",
+        "new": content,
+    }
+    assert (tmp_path / "b/x/same").stat().st_ino == before
+    with pytest.raises(RuntimeFault, match="outside the ensemble"):
+        target.write("x/../../c", 0, b"")
