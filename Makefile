@@ -117,6 +117,20 @@ clean:
 	rm -rf $(VENV) .venv-lowest .wine .mypy_cache .ruff_cache .pytest_cache .hypothesis docs/_build build dist
 	find decent tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
+# On Linux, torch's usual build brings CUDA. Without a GPU, its build for CPUs is tried first.
+CPU_INDEX ?= https://download.pytorch.org/whl/cpu
+IS_LINUX = [ "$$(uname)" = Linux ]
+PIP_WITH_PROGRESS = $(filter-out --quiet,$(PIP))
+INSTALL_TORCH = \
+	if $(IS_LINUX) && ! nvidia-smi -L >/dev/null 2>&1; then \
+		echo "no NVIDIA GPU: installing PyTorch for CPUs, about 200 MB"; \
+		$(PIP_WITH_PROGRESS) --no-deps --retries 0 --timeout 5 --index-url $(CPU_INDEX) torch \
+			2>/dev/null && exit; \
+		echo "that build cannot be reached"; \
+	fi; \
+	echo "installing PyTorch$$($(IS_LINUX) && echo ' with CUDA: about 3 GB')"; \
+	$(PIP_WITH_PROGRESS) torch
+
 # Dependency groups need pip 25.1; the pip that comes with a Python is often older.
 $(BASE): pyproject.toml $(CONSTRAINTS)
 	@command -v $(PYTHON) >/dev/null || { \
@@ -126,11 +140,13 @@ $(BASE): pyproject.toml $(CONSTRAINTS)
 		echo "make: decent needs Python 3.11 or newer, and $(PYTHON) is" \
 			"$$($(PYTHON) -c 'import platform; print(platform.python_version())')." \
 			"Name another: make PYTHON=/path/to/python3.11" >&2; exit 1; }
-	@echo "setting up $(VENV): downloads PyTorch, which takes a minute or two"
+	@echo "setting up $(VENV)"
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear $(VENV) || { \
 		echo "make: $(PYTHON) cannot make a virtual environment." \
 			"On Debian and Ubuntu: apt-get install python3-venv" >&2; exit 1; }
 	@$(PIP) 'pip>=25.1'
+	@$(INSTALL_TORCH)
+	@echo "installing the other libraries: about 200 MB"
 	@$(PIP) -e .
 	@$(BIN)/python -c 'import decent.worker.kernels'  # compiles them, as a first run would
 	@touch $@

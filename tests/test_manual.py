@@ -24,7 +24,6 @@ SHORTER = {
         "--set expert.steps=20 --set router.steps=20 --set partition.experts=2 "
         "--set sampling.steps=2 --set data.validation=0.01"
     ),
-    "launch common-model": "--set steps=100",
     "simulate digits -n 16": "--set steps=100",
     "experts evaluate": "--drawn 50",
     "experts learn": "--steps 3 --batch-size 2",
@@ -40,6 +39,7 @@ NOT_RUN_HERE = {
     ". .venv/bin/activate": "the tests run in that environment",
     r".venv\Scripts\activate": "it is for Windows",
     "decent launch --invite 1 --wait 1": "launcher/test_friends.py runs it with a second machine",
+    "decent experts run clothes --hosts": "experts/test_on_hosts.py runs it with hosts",
 }
 """beginnings of commands, with the reason"""
 CELL = """

@@ -200,11 +200,6 @@ def _run_as_inviter(
     with stop_signals_as_interrupts(), ExitStack() as stack:
         entrance = _start_server(invite, plan, code, before or plan.out)
         stack.callback(entrance.close)
-        if not (entrance.addresses or invite.rendezvous):
-            raise ConfigError(
-                "this machine has no address that others could reach",
-                remedy="connect it to a network, or start the workers here: decent launch -n 4",
-            )
         participant = Participant(
             code,
             offering.offer,

@@ -3,6 +3,7 @@ x-run: &run
   image: YOUR-IMAGE               # build it yourself, with a clone of decent and what you train
   volumes: [.:/work]
   working_dir: /work
+  shm_size: 2gb                   # for the processes of data loaders
   restart: on-failure
 x-told: &told
   DECENT_WORKERS: "{{workers}}"

@@ -2,7 +2,7 @@
 # kubectl apply -f THIS FILE
 #
 # A pod for each worker. One that fails is made again, alone, and goes on with a neighbour's model.
-# All end with the merged model, in `runs` of the folder they begin in. Needs Kubernetes 1.33.
+# Each leaves the merged model on YOUR-VOLUME, in a folder with its number. Needs Kubernetes 1.33.
 apiVersion: v1
 kind: Service
 metadata: { name: decent }
@@ -37,9 +37,17 @@ spec:
             - { name: DECENT_RENDEZVOUS, value: "decent-0.decent:29400" }
             - name: DECENT_TOKEN
               valueFrom: { secretKeyRef: { name: decent, key: token } }
+            - name: POD_NUMBER
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.annotations['batch.kubernetes.io/job-completion-index']
           resources:
             limits: { cpu: "2", memory: 4Gi }      # also: nvidia.com/gpu: 1
-          volumeMounts: [{ name: runs, mountPath: /THE-FOLDER-THEY-BEGIN-IN/runs }]
+          volumeMounts:
+            - { name: runs, mountPath: /THE-FOLDER-THEY-BEGIN-IN/runs, subPathExpr: "$(POD_NUMBER)" }
+            - { name: shared-memory, mountPath: /dev/shm }
       volumes:
         - name: runs
-          emptyDir: {}            # or a persistentVolumeClaim
+          persistentVolumeClaim: { claimName: YOUR-VOLUME }   # ReadWriteMany; it outlives the pods
+        - name: shared-memory     # for the processes of data loaders
+          emptyDir: { medium: Memory }

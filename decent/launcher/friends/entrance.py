@@ -199,7 +199,7 @@ class ReachableRendezvous:
             found.insert(0, f"{self._router_address}:{self.server.port}")
         if self._announced:
             found.insert(0, f"{self._announced}:{self.server.port}")
-        return [*dict.fromkeys(found)]
+        return [*dict.fromkeys(found)] or [f"127.0.0.1:{self.server.port}"]
 
     def describe_mapping(self) -> str:
         """Return a sentence about the port that the router forwards; empty if there is none."""
@@ -230,6 +230,8 @@ class ReachableRendezvous:
 
     def _describe_limit(self) -> str:
         """Say who can join without a forwarded port. Within one home, that is all one needs."""
+        if not self.own:
+            return "This machine has no network, so only its other terminals can join."
         remedy = "for others, use --port-mapping"
         if self._why_unmapped or self._router_address:
             remedy = "others need a VPN or `decent relay`"
