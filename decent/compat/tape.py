@@ -77,6 +77,7 @@ _FIELDS_7 = _FIELDS_5 | {"mix": ("src", "dst", "epoch", "to_epoch", "seq", *_MIX
 
 _LIMITS_7: dict[str, Any] = {
     "probes": False,
+    "overlaps_means": True,
     "keeps_ratio": False,
     "informs_schedule": False,
     "rounds_lone_merge": False,

@@ -115,6 +115,8 @@ class Limits:
     """whether the trees of a mean avoid edges with long round trips"""
     rounds_lone_merge: bool = True
     """whether the merge has 16 bits if it comes before the first of the periodic means"""
+    overlaps_means: bool = False
+    """whether two means of a model with one chunk may be open at once"""
     wait: float | None = 0.0
     """the share of the time that steps may wait for exchanges; None lets `step_wait` choose"""
     keeps_ratio: bool = False

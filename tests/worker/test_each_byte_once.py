@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import numpy as np
 import pytest
 
 from decent.topology import Link
@@ -68,3 +69,11 @@ def test_a_merge_crosses_between_two_sites_twice(method: str, is_distant: bool) 
 def test_a_merge_before_the_first_mean_has_16_bits() -> None:
     run = LinkedRun("averaging=diloco", "schedule.every=1000").run()
     assert sum(each.nbytes for each in run.network.packets) == 2 * 3 * 2 * VALUES
+
+
+def test_slow_means_of_a_single_chunk_do_not_overshoot() -> None:
+    run = LinkedRun("averaging=local-sgd", "schedule.every=1", latency_s=1.0, chunk=VALUES)
+    run.workers[0].slots.array[0] += 0.005
+    run.run()
+    gaps = [float(np.ptp(np.mean(run.models[step], axis=1))) for step in range(15, 30)]
+    assert max(gaps) < 0.0005

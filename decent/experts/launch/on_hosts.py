@@ -75,8 +75,8 @@ class JobOnHosts:
         if not self._statuses:
             return
         workers = Counter[str]()
-        for host in hosts:
-            workers[host.name] += host.workers
+        for name, count in hosts:
+            workers[name] += count
         job = self._name_job()
         started = [RemoteHost(Host(*each), f"{job}-{each[0]}") for each in workers.items()]
         self._living = [*started]

@@ -86,10 +86,13 @@ class PeriodicAveraging(AllReduceRounds):
     training. The final merge sends differences to it"""
     _slow: bool = False
     """whether the links are too slow to send values in time, so that differences are sent"""
+    _has_queued: bool = False  # whether the next mean had to wait for that of its only part
     _ended: float = -math.inf  # local time at which the last part of a mean was applied
 
     def __post_init__(self) -> None:
         self.parts = min(PARTS, self.slots.chunks)
+        # Two open means of the same part would both subtract its deviation.
+        self._ahead = AHEAD if self.context.limits.overlaps_means else min(AHEAD, self.parts)
         for_differences, for_values = self.codec.for_means
         self._sends_differences = for_differences != for_values
 
@@ -179,7 +182,7 @@ class PeriodicAveraging(AllReduceRounds):
 
     def _may_begin_all_reduce(self, number: int) -> bool:
         is_next = number == self.begun < self._called
-        return is_next and len(self._open) < AHEAD and not self.over
+        return is_next and len(self._open) < self._ahead and not self.over
 
     def _is_absent(self, peer: Peer) -> bool:
         return peer.state == "dead" or (peer.state == "silent" and self.context.limits.skips_silent)
@@ -292,8 +295,8 @@ class PeriodicAveraging(AllReduceRounds):
 
         They are if the previous round is still running, or would be at twice its compressed size.
         """
-        if self.open or not self._slow:
-            return self.open
+        if self.open or self._has_queued or not self._slow:
+            return self.open or self._has_queued
         return 2 * (self._ended - self._began) > time - self._began
 
     def _check_result(self, reduction: TreeAllReduce) -> None:
@@ -342,6 +345,8 @@ class PeriodicAveraging(AllReduceRounds):
             stats.exchanged_s |= dict.fromkeys(others, round(self.context.now_s, 3))
         if number % self.parts == self.parts - 1:
             self._ended = self.context.time
+            if self._ahead == 1:
+                self._has_queued = self._called > self.begun
             stats.means += 1
             self.context.trace("mean", number=number // self.parts, among=list(among))
         self.context.instrument.on_mean(
@@ -392,7 +397,7 @@ class PeriodicAveraging(AllReduceRounds):
             self.context.send(message.src, m.DeadWorkers, round=message.round, dead=(me,))
         else:
             super().receive(message, payload)
-            self._skip_parts_up_to(number - AHEAD)  # the sender has done these
+            self._skip_parts_up_to(number - self._ahead)  # the sender has done these
             self._schedule_parts_through(number)
 
     def _skip_parts_up_to(self, last: int) -> None:
