@@ -413,9 +413,10 @@ def test_a_schedule_of_ones_own_has_to_fit_the_averaging(tmp_path: Path) -> None
     setting = f"schedule={tmp_path / 'own.py'}:late"
     configs.load(None, ["averaging=pairs", setting]).check()
     configs.load(None, ["averaging=gossip", setting]).check()
-    for name in ("all", "local-sgd", "diloco"):
-        with pytest.raises(ConfigError, match="takes no means"):
-            configs.load(None, [f"averaging={name}", setting]).check()
+    for name in ("local-sgd", "diloco"):  # for which it gives the times of means
+        configs.load(None, [f"averaging={name}", setting]).check()
+    with pytest.raises(ConfigError, match="takes no means"):
+        configs.load(None, ["averaging=all", setting]).check()
 
 
 # one key

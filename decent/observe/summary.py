@@ -573,7 +573,7 @@ def _describe_departure(result: WorkerResult) -> str:
 
 
 def _warn_of_skipped_contacts(results: list[WorkerResult]) -> list[str]:
-    stats = [each["stats"] for each in results if "started" in (each.get("stats") or {})]
+    stats = [each["stats"] for each in results if "skipped" in (each.get("stats") or {})]
     due = sum(map(_planned_exchanges, stats))
     skipped = sum(sum(each["skipped"].values()) for each in stats)
     if due < ENOUGH_DUE or skipped <= MOST_SKIPPED * due:

@@ -12,7 +12,7 @@ import pytest
 from decent.cli import main, options
 from decent.cli.declarations import all_settings
 from decent.cli.dev.chaos import chaos
-from decent.config import Config, Optimizer, load
+from decent.config import CompressorTable, Config, Optimizer, load
 from decent.errors import ConfigError
 from decent.experts.model.settings import Settings
 
@@ -35,7 +35,8 @@ def test_declarations_are_what_the_configuration_has(kind: type[Config | Setting
     root = kind.__name__
     if kind is Config:  # before the averaging is filled in
         fields = {field.name: field.default for field in msgspec.structs.fields(Config)}
-        expected = flat(msgspec.to_builtins(fields | {"optimizer": Optimizer()}))
+        optional = {"optimizer": Optimizer(), "compressor": CompressorTable()}
+        expected = flat(msgspec.to_builtins(fields | optional))
     else:
         expected = flat(msgspec.to_builtins(Settings()))
     named = {key.removesuffix(".name") for key in expected if key.endswith(".name")}

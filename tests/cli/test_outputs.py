@@ -48,6 +48,7 @@ RUNS = {
     "sweep": ["sweep", "sweep.toml"],
     "dev chaos": ["dev", "chaos", "digits", "-n", "2"],
     "experts partition": ["experts", "partition", "digits"],
+    "experts run": ["experts", "run", "digits"],
     "experts learn": ["experts", "learn", "photos", "--base", "owner/model"],
     "experts combine": ["experts", "combine", "anna"],
     "experts export": ["experts", "export", "ensemble"],

@@ -100,7 +100,8 @@ def test_options_that_a_script_cannot_have_are_refused(text: str, words: str, he
     ("command", "words"),
     [
         *product(
-            ["launch", "dev chaos"], [["consensus"], ["ridge"], ["digits", "--set", "method=ideal"]]
+            ["launch", "dev chaos"],
+            [[name, "--set", "method=ideal"] for name in ("ridge", "digits")],
         ),
         ("dev chaos", ["digits", "--set", "method.name=diloco"]),
     ],

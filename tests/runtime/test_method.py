@@ -116,7 +116,7 @@ def test_arguments_come_last(words: str, arguments: dict[str, Any], expected: st
         ("", {"averaging": "all", "schedule": "periodic"}, "'periodic' takes no means"),
         ("averaging=gossip", {"schedule": Everyone(5)}, "takes no means"),
         ("averaging=once", {"dynamics": Diloco()}, "does not fit"),
-        ("averaging=local-sgd", {"schedule": late}, "'late' takes no means"),
+        ("averaging=local-sgd", {"schedule": "poisson"}, "'poisson' takes no means"),
         ("averaging=diloco", {"dynamics": "gossip"}, "does not fit"),
         ("exchange.clip=2", {"averaging": "gossip"}, "cannot clip"),
         ("schedule.every=5", {"averaging": "once"}, "does not fit"),

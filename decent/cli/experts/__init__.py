@@ -307,7 +307,7 @@ def run(
 
     folder = out or Path("runs", f"experts-{Path(source).stem}")
     machines = whole_job.check_machines(hosts, device)
-    if (folder / manifest.FILE).exists():
+    if os.path.exists(folder / manifest.FILE):  # which raises nothing for a bad path
         whole_job.check_same_settings(folder, source, settings)
     else:
         ctx.invoke(partition, source=source, out=folder, settings=settings)

@@ -136,8 +136,8 @@ def _observe_losses(script: ScriptObserver) -> None:
         return original(scaler, outputs)
 
     def clip(original: Any, parameters: Any, max_norm: float, *more: Any, **options: Any) -> Any:
-        norm = original(parameters, float(max_norm) * script.norm_factor(), *more, **options)
-        return norm / script.norm_factor(for_limit=False)
+        limit = script.norm_factor() * float(max_norm)
+        return original(parameters, limit, *more, **options) / script.norm_factor(for_limit=False)
 
     def clip_with_norm(
         original: Any, parameters: Any, max_norm: float, *more: Any, **options: Any
