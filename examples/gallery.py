@@ -20,14 +20,14 @@ class ConsensusControl:
 
     def contacts(self, view):
         time = 0.0
-        factor = 1.0
+        rate = sum(view.rates.values())
         while True:
-            time += view.rng.exponential(1 / (factor * sum(view.rates.values())))
+            time += view.rng.exponential(1 / rate)
             yield time, None
             near = view.neighbours
             if distances := [each.distance for each in near.values() if each.time]:
-                factor *= 1.25 if np.mean(distances) > self.target else 0.8
-                factor = np.clip(factor, 1 / 8, 8)
+                rate *= 1.25 if np.mean(distances) > self.target else 0.8
+                rate = np.clip(rate, 1 / 16, 4)  # contacts per step
             if near:
                 yield time, view.rng.choice([*near])
 
