@@ -58,9 +58,8 @@ def _shown(value: Any) -> str:
 def warn_of_equal_lines(groups: Sequence[Group]) -> Iterator[str]:
     """Yield a warning for two methods of a case, or two cases of a method, with equal results."""
     for one, other in combinations([each for each in groups if each.runs], 2):
-        if (one.case == other.case or one.method == other.method) and _results(one) == _results(
-            other
-        ):
+        are_compared = one.case == other.case or one.method == other.method
+        if are_compared and _results(one) == _results(other):
             names = [", ".join(filter(None, (each.method, each.case))) for each in (one, other)]
             yield (
                 f'"{names[0]}" and "{names[1]}" have the same results: the settings in which they '

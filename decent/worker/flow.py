@@ -1,7 +1,7 @@
 """Flow control of chunks to one peer: how many are in flight, and when one is sent again.
 
 Everything that crosses a link in chunks uses this: exchanges, the merge, and the parameters that a
-returning worker reads from a neighbour (docs/architecture.md has the reasons). Every reply
+returning worker reads from a neighbour. Every reply
 repeats the time of the request that it answers (as in RFC 7323). So each reply is a measurement,
 even if the chunk was requested several times. Units are seconds and chunks.
 
@@ -26,6 +26,12 @@ than it grows, because a chunk can be late for other reasons than a queue.
 
 On a slow link it is more likely to be in a queue. So a stream that knows its peer sends only a
 small `Probe` at that time, and the chunk if it still has no reply when the probe is answered.
+
+A fixed window would suit only one link: twelve chunks of 128 KiB, right for 100 Mbit/s and 80 ms,
+are a second's queue at 10 Mbit/s and a seventh of what 1 Gbit/s carries.
+
+A chunk is a twentieth of the values on one machine, between 512 KiB and 4 MiB, and 128 KiB on
+links, because everything else waits while a chunk is sent.
 """
 
 from __future__ import annotations

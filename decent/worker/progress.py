@@ -6,6 +6,10 @@ unless a worker has skipped steps, or has taken over data of others.
 
 Each heartbeat has both counts and the worker's speed. No worker coordinates the others: one that
 lags compares itself with the others, and continues at the step of the foremost.
+
+The fastest worker sets the pace, not the sum of all steps. With the sum, a slow partner or an empty
+place would make a run longer than its fastest machine alone. Epochs are the exception: there the
+work is the data, however many workers read them.
 """
 
 from __future__ import annotations

@@ -7,6 +7,10 @@ only. So an optimizer may write to row 0 in place at any time, and no other row 
 To bring chunk c from local time t₀ under system P to time t under system Q takes one small matrix,
 T_Q · exp(A_P (t − t₀)) · T_P⁻¹, which is applied to the S rows of the chunk while they are in the
 cache.
+
+Each worker has its own local time, counted in steps. Between two steps it follows the clock, but
+never beyond the end of the current step. Each chunk of the vector drifts on its own clock, and only
+when it is next used, or when a tenth of the momentum is due.
 """
 
 from __future__ import annotations

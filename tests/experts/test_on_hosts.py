@@ -115,7 +115,7 @@ def test_the_same_command_continues_in_each_phase(start: Start) -> None:
         process.send_signal(signal.SIGINT)
         assert process.wait(30) == 130
     assert "sending the data" not in LOG.read_text()
-    assert "resum" in next(Path().glob("a/.decent/experts/*/common.log")).read_text()
+    assert "continues from step" in next(Path().glob("a/.decent/experts/*/common.log")).read_text()
     assert start("c:2").wait() == 0, LOG.read_text()
     assert "c continues expert_" in LOG.read_text()
 

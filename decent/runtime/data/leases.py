@@ -11,6 +11,10 @@ A worker reads only its own places, and only these changes are made:
     inherit   the oldest worker takes the places of one that is dead, absent or has ended
 
 So every place is used, and none twice unless its owner counted as dead.
+
+The table is kept in the training process, because the loader needs it for each batch, and it is
+part of that process's checkpoint. Tables that were sent after a later checkpoint are ignored until
+the receiver has taken that one too.
 """
 
 from __future__ import annotations

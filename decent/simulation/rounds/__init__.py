@@ -5,6 +5,14 @@
 A `Problem` is f_1 … f_n on a graph, a `Method` yields a `Round` after each round, and `follow` runs
 it and returns a `Curve`. Costs are in the same units for all methods. The methods in `convex`
 have step sizes from theory, and the others take local steps. The docstring of each names its paper.
+
+A round-based method is written on rows, one for each worker of its process, and only a channel
+moves values between them (`simulation/rounds/channel.py`). In a simulation, the channel multiplies
+by a sparse matrix and advances a clock for each worker. In a real process it has one row, and sends
+*parcels* through the communicator (`worker/parcels.py`), so encryption, relays, heartbeats and the
+final merge are those of any run. Both encode with the same code, and so count the same bytes. A
+method that reads other rows would silently be another one with a single row. So before a launch, a
+user's method is tried on a small problem in which all other rows are NaN (`trial.py`).
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ rest stays in its sum. So a worker sends and receives two sparse models in a rou
 
 Workers need not agree on the collectors: any worker passes on whatever is proposed to it. A
 collector that dies takes its sums with it, like its own unsent changes.
+
+Proposals are not repeated: losing one loses a little training, but the common model stays the same
+everywhere.
 """
 
 from __future__ import annotations

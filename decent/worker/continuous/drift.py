@@ -19,6 +19,9 @@ training on mildly different data. With it, a worker does this:
 3. Nothing undoes a step that is far too long before it is sent. So such a step is shortened.
 
 This is for SGD with momentum; it does not help Adam. experiments/niid-bench has the measurements.
+
+It gives up the exact sum: changes that are unsent when the correction begins are dropped, and so is
+the excess of a shortened step.
 """
 
 from __future__ import annotations

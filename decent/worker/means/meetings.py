@@ -4,6 +4,8 @@ A *meeting* changes no worker's parameters, so the method trains as it would wit
 calls it, for its present step. The others take part when they have reached that step, whether or
 not their scripts ask for it. Gossip pauses meanwhile. If no step follows, its result is the final
 merge. Continuous means need none of this, because they always have a common model.
+
+The mean is summed in the buffer of earlier values, which training does not need while it waits.
 """
 
 from __future__ import annotations

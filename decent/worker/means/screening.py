@@ -15,6 +15,12 @@ written some of the values, or if an outage has made the change far larger than 
 
 This protects against mistakes, such as a wrong learning rate or damaged data. It is no defence
 against a worker that lies in its report.
+
+Reports are needed because a tree adds contributions up on the way, so no worker sees them all.
+
+A refused worker gets the weight 0 instead of a shortened change: that would pull the model in the
+same wrong direction in every mean. The verdict can also replace the outer step by a plain mean for
+one part of the model. All workers need to do the same, or their anchors would differ.
 """
 
 from __future__ import annotations
