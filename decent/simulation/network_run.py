@@ -66,7 +66,7 @@ METRICS_EVERY = 10
 def _check_devices(config: Config) -> None:
     """Raise ConfigError for a GPU, because the workers' parameters are arrays of NumPy."""
     for key, name in (("runtime", config.runtime.device), ("simulation", config.simulation.device)):
-        if any(torch.device(each).type != "cpu" for each in find_devices(name)):
+        if name != "auto" and any(torch.device(each).type != "cpu" for each in find_devices(name)):
             raise ConfigError(
                 f'{key}.device = "{name}", but a simulation of the network computes on the CPU',
                 remedy="remove it, or use decent launch. --method ideal and the round-based "
