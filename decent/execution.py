@@ -119,7 +119,7 @@ class Result:
 
     @property
     def curves(self) -> dict[str, Curve]:
-        """What the run has measured, by name. A curve has `steps`, `values` and `costs`."""
+        """The run's curves, by metric name. A curve has `steps`, `values` and `costs`."""
         from decent.observe.report.groups import MeasuredRun  # late: it imports the audit
 
         return MeasuredRun(self.folder).curves

@@ -536,7 +536,7 @@ class Config(Strict, frozen=True):
 
     @property
     def keeps_ratio(self) -> bool:
-        """Whether steps wait for their contacts, so that these keep the rate that DADAO needs."""
+        """Whether each step waits for its scheduled exchanges, to keep DADAO's exchange rate."""
         is_paced = self.simulation.momentum == "achieved"  # "nominal" has the clocks of the paper
         return self.dynamics.name == "dadao" and self.exchange.wait != 0 and is_paced
 

@@ -1,4 +1,4 @@
-"""What a schedule can learn about a running training, and the log by which it is resumed.
+"""Gives a schedule live measurements, and logs them so that it can be resumed.
 
 A generator cannot be stored. It is run again from its start, with the answers that it got before.
 """
@@ -20,7 +20,7 @@ Source = Callable[[Reading], dict[Any, Any]]
 
 
 class Neighbour(NamedTuple):
-    """What a worker knows of one neighbour. Numbers are 0 until they are measured."""
+    """A worker's measurements of one neighbour. Numbers are 0 until they are measured."""
 
     distance: float = 0.0
     """between the two models, just before their last exchange"""

@@ -1,4 +1,4 @@
-"""What a schedule reads is true, and the schedules of the gallery act on it and resume."""
+"""Test the measurements that schedules read, and that the gallery reacts and resumes."""
 
 from __future__ import annotations
 

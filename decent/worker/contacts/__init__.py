@@ -1,1 +1,1 @@
-"""What lies between a schedule and the exchanges that it asks for."""
+"""Reports the results of exchanges to a schedule, and keeps DADAO's exchange rate."""
