@@ -10,7 +10,8 @@ when a reader of the release before could not read what is written now.
     5    what the release efc0e2ed wrote: recordings have lines about limits and about connections
     6    what the release b8c14e86 wrote: recordings and checkpoints may have dense updates
     7    what the release 6cb29501 wrote: further names; checkpoints of gossip hold each edge
-    8    recordings have another protocol
+    8    what the release 9c0dae53 wrote: recordings have another protocol
+    9    recordings have another protocol
 
 Readers call `upgrade_data`, and know nothing of older formats. A kind of file that has changed has
 a module here with its upgrade steps: `from_1` takes what a file of format 1 holds and returns it as
@@ -27,7 +28,7 @@ from typing import Any
 from decent.compat import aliases
 from decent.errors import DamagedFile, NewerFormat
 
-FORMAT = 8
+FORMAT = 9
 """the format version of all files that this release writes"""
 KEY = "format"
 """the key of the format version in a table, a JSON object or a checkpoint"""

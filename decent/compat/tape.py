@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from decent.compat import KEY, check_format_number
@@ -34,6 +34,8 @@ class Protocol:
     fields: Mapping[str, tuple[str, ...]]
     """for each kind of message with a payload: its fields, in their order on the wire. Other
     messages are compared by kind, receiver and order only"""
+    nested_fields: Mapping[str, tuple[str, ...]] = field(default_factory=lambda: _NESTED_FIELDS_8)
+    """the same for the structs inside these messages, by the name of their class"""
     dynamics: Callable[[Any], Any] = lambda dynamics: dynamics
     """returns a dynamics as workers used it then"""
     has_earlier_step_sizes: bool = False
@@ -74,6 +76,19 @@ _FIELDS_5 = _FIELDS_4 | {
 }
 _MIX = "generation", "chunk", "terms", "asks", "sent_s", "delay_s", "busy_s", "cut"
 _FIELDS_7 = _FIELDS_5 | {"mix": ("src", "dst", "epoch", "to_epoch", "seq", *_MIX)}
+_FIELDS_8 = _FIELDS_7 | {
+    "rounded": _FIELDS_7["shown"],
+    "parcel": ("src", "dst", "epoch", "chunk", "asked_s", "label", "rest", "cut"),
+    "memo": ("src", "dst", "epoch", "name", "ends", "hops", "cut"),
+}
+_NESTED_FIELDS_8 = {
+    "Content": ("root", "origin", "number", "previous", "piece", "layers"),
+    "Layer": ("count", "magnitude"),
+    "Mark": ("root", "generation", "counts", "checks"),
+    "Terms": ("layers", "weight", "mixes", "check"),
+    "Timing": ("sent_s", "planned_s", "rate"),
+    "Verdict": ("held", "dropped", "suspect", "outdated", "plain", "slow"),
+}
 
 _LIMITS_7: dict[str, Any] = {
     "probes": False,
@@ -107,6 +122,7 @@ PROTOCOLS = {
     5: Protocol(version=14, limits=_LIMITS_5, fields=_FIELDS_5, has_earlier_step_sizes=True),
     6: Protocol(version=15, limits=_LIMITS_7, fields=_FIELDS_5),
     7: Protocol(version=18, limits=_LIMITS_7, fields=_FIELDS_7),
+    8: Protocol(version=19, limits={}, fields=_FIELDS_8),
 }
 """the earlier protocols, by format version"""
 

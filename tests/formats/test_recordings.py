@@ -56,7 +56,7 @@ def needs_other_processor(run: Path) -> bool:
 
 
 def test_every_earlier_format_has_its_protocol() -> None:
-    versions = {2: 9, 3: 10, 4: 11, 5: 14, 6: 15, 7: 18}
+    versions = {2: 9, 3: 10, 4: 11, 5: 14, 6: 15, 7: 18, 8: 19}
     assert [*versions] == [*range(2, compat.FORMAT)]
     changed = {number: each for number, each in versions.items() if each != frames.VERSION}
     assert {number: each.version for number, each in tape.PROTOCOLS.items()} == changed

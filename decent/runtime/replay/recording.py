@@ -21,7 +21,7 @@ The content of packets is not recorded: the replay of their senders produces it 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -93,6 +93,18 @@ def sent_packet_entry(packet: Packet) -> Line:
 def same_message(line: Line, recorded: Line) -> bool:
     """Return whether two recorded events describe the same message, ignoring its fingerprint."""
     return line[:2] == recorded[:2] and line[3:] == recorded[3:]
+
+
+def _with_fields(value: Any, fields: Mapping[str, tuple[str, ...]]) -> Any:
+    """Return `value` as it is sent if each struct in it has only the `fields` of its class."""
+    if isinstance(value, tuple):
+        return tuple(_with_fields(each, fields) for each in value)
+    if not isinstance(value, msgspec.Struct):
+        return value
+    names = fields[type(value).__name__]
+    if value.__struct_config__.array_like:
+        return [_with_fields(getattr(value, name), fields) for name in names]
+    return {name: each for name, each in msgspec.to_builtins(value).items() if name in names}
 
 
 class RecordedCommunicator(Communicator):
@@ -188,7 +200,10 @@ class RecordingReader:
         if packet.payload is None:
             return self.next if same_message(line, self.next) else line
         fields = self._protocol.fields[packet.message.kind]
-        line[2] = frames.earlier_fingerprint(packet, self._protocol.version, fields)
+        nested = self._protocol.nested_fields
+        values = {name: _with_fields(getattr(packet.message, name), nested) for name in fields}
+        earlier = packet._replace(message=msgspec.structs.replace(packet.message, **values))
+        line[2] = frames.earlier_fingerprint(earlier, self._protocol.version, fields)
         return line
 
     def advance(self) -> None:
