@@ -135,6 +135,7 @@ def test_an_interrupted_trainer_resumes(release: str, stored: Stored) -> None:
         "b8c14e86-broken-topk-train.py-192",
         "6cb29501-broken-loop-plain.py-320",
         "6cb29501-broken-one-bit-train.py-132",
+        "9c0dae53-broken-one-bit-train.py-192",
     ]
 )
 @pytest.mark.parametrize(
@@ -149,6 +150,10 @@ def test_an_interrupted_trainer_resumes(release: str, stored: Stored) -> None:
         ("6cb29501", "broken-gossip", "plain.py", 320),
         ("6cb29501", "broken-one-bit", "train.py", 132),
         ("6cb29501", "broken-diloco", "train.py", 192),
+        ("9c0dae53", "broken-loop", "plain.py", 320),
+        ("9c0dae53", "broken-gossip", "plain.py", 320),
+        ("9c0dae53", "broken-one-bit", "train.py", 192),
+        ("9c0dae53", "broken-diloco", "train.py", 192),
     ],
 )
 def test_an_interrupted_loop_resumes(

@@ -174,8 +174,9 @@ def test_a_finished_run_is_shown_and_traced(stored: Stored, release: str, name: 
         assert any(each.get("cat") == "exchange" for each in traced)
 
 
-def test_a_sweep_is_drawn(stored: Stored) -> None:
-    opened("report", stored("6cb29501", "swept"), "--x", "bytes", "-o", "swept.svg")
+@pytest.mark.parametrize("release", RELEASES[6:])
+def test_a_sweep_is_drawn(stored: Stored, release: str) -> None:
+    opened("report", stored(release, "swept"), "--x", "bytes", "-o", "swept.svg")
     assert "CHOCO" in Path("swept.svg").read_text()
 
 

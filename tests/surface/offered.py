@@ -83,6 +83,7 @@ EXAMPLES = {
     "workers": 4,
     "optimizer": "Adam",
     "method": "dpsgd",
+    "compressor": "mine.py:compressor",
     "topology.file": "graph.toml",
     "topology.models": 10.0,
     "exchange.bandwidth": "20Mbit",
@@ -94,6 +95,7 @@ EXAMPLES = {
     "script.file": "train.py",
     "script.module": "package.train",
     "simulation.bandwidth_mbps": 100.0,
+    "simulation.churn": "churn.csv",
     "work.until": "2100-01-01T07:00:00+00:00",
 }
 """a value for each key that is not set by default"""
