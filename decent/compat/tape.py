@@ -8,6 +8,9 @@ If a change of the protocol alters which messages are sent or when, give it a va
 `worker.Limits` that restores the earlier behaviour, and set that value here. A recording says its
 format and not its protocol, so raise `FORMAT` with `frames.VERSION`, unless it was raised since the
 last release, and describe the former format here.
+
+Add no such value for old recordings of a fault. Recordings of healthy runs keep replaying. One that
+met a fault which is now mended may differ from that event on, and `replay` says so.
 """
 
 from __future__ import annotations

@@ -4,11 +4,13 @@
 digits: `3ad193f/recorded-run` and those since 04b5e068 have one chunk, the rest three or five. The
 links of `2bbe3a4/recorded-slow-means` were so slow that its means were sent as differences in 8
 bits. `recorded-adam` and `recorded-drift` depend on their release's rules for step sizes.
+`recorded-members` is gossip of six workers, which keep a list of members.
 """
 
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -97,6 +99,30 @@ def test_another_model_than_the_recorded_one_is_noticed(stored: Stored) -> None:
     for name in ("model.safetensors", "model.safetensors.xxh3"):
         shutil.copy(run / "workers/1" / name, run / "workers/0" / name)
     assert decent("dev", "replay", run).exit_code == 1
+
+
+def test_a_difference_after_a_fault_names_the_fault(stored: Stored) -> None:
+    """The remedy works, and a fault after the difference is not named."""
+    run = stored("9c0dae53", "recorded-local-sgd")
+    file = run / "workers/0/tape.jsonl"
+    lines = [json.loads(line) for line in file.read_text().splitlines()]
+    changed = next(at for at, line in enumerate(lines) if line[0] == "out" and line[3] == "taken")
+    lines[changed][3] = "gone"
+    rewrite(file, "".join(json.dumps(line) + "\n" for line in lines))
+    changed_s = max(line[1] for line in lines[:changed] if line[0] == "s")
+
+    def error_with_fault(at_s: float) -> str:
+        fault = {"event": "fault", "s": round(at_s, 6), "what": "peer silent", "peer": 0}
+        rewrite(run / "workers/1/trace.jsonl", json.dumps(fault) + "\n")
+        done = decent("dev", "replay", run)
+        assert done.exit_code == 1
+        return done.stderr
+
+    assert "met the fault" not in error_with_fault(changed_s + 0.001)
+    error = error_with_fault(changed_s)
+    assert 'worker 1 met the fault "peer silent" (worker 0)' in error
+    [remedy] = re.findall(r"with (--worker 0 --until \S+), or use that release", error)
+    assert decent("dev", "replay", run, *remedy.split()).exit_code == 0
 
 
 def test_a_recording_of_a_newer_version_is_refused_as_such(stored: Stored) -> None:

@@ -180,6 +180,10 @@ class RecordingReader:
             self.advance()
 
     @property
+    def has_earlier_protocol(self) -> bool:
+        return self._protocol is not None
+
+    @property
     def has_earlier_step_sizes(self) -> bool:
         return self._protocol is not None and self._protocol.has_earlier_step_sizes
 
