@@ -84,7 +84,7 @@ _FIELDS_8 = _FIELDS_7 | {
     "parcel": ("src", "dst", "epoch", "chunk", "asked_s", "label", "rest", "cut"),
     "memo": ("src", "dst", "epoch", "name", "ends", "hops", "cut"),
 }
-_NESTED_FIELDS_8 = {
+_NESTED_FIELDS_8: dict[str, tuple[str, ...]] = {
     "Content": ("root", "origin", "number", "previous", "piece", "layers"),
     "Layer": ("count", "magnitude"),
     "Mark": ("root", "generation", "counts", "checks"),
