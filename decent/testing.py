@@ -25,7 +25,7 @@ from decent import schedule as schedule_
 from decent.dynamics import Acid, Diloco, Dynamics, Gossip, State, System
 from decent.errors import ConfigError, MissingExtra
 from decent.extras import install_hint
-from decent.schedule import Agenda, Schedule, View, stream
+from decent.schedule import Agenda, Continuous, Schedule, View, stream
 from decent.schedule import get as get_schedule
 from decent.simulation.cluster import Cluster, Fault, Learner
 from decent.simulation.cluster import Pace as Pace
@@ -105,12 +105,14 @@ def cluster(
     each with its worker. `ledgers` collects each worker's lines, for `decent.observe.audit`. With
     `near`, workers read each other's values, as on one machine. `options` are those of `Cluster`:
     learner, paces, weights, faults, merge. A graph that `heals` closes its gaps, and `rejoin` can
-    add workers to it, up to so many `places`.
+    add workers to it, up to so many `places`. A model that is behind has the weight 0 only with
+    `shares_progress` or continuous means; otherwise the plain sum of the models is conserved.
     """
     if initial is None:
         initial = stream(seed, "initial").normal(size=(topology.n, values))
     events = [] if trace is None else trace
 
+    shares_progress = options.get("shares_progress", False)
     settings = RunSettings(
         seed=seed,
         steps=steps,
@@ -120,7 +122,8 @@ def cluster(
         checkpoint_every=checkpoint_every,
         heals=heals,
         places=places,
-        shares_progress=options.get("shares_progress", False),
+        shares_progress=shares_progress,
+        leaves_out_stale=shares_progress or isinstance(get_schedule(schedule), Continuous),
     )
 
     def make(me: int, epoch: int = 0, lines: int | None = None) -> Worker:

@@ -93,7 +93,8 @@ _NESTED_FIELDS_8: dict[str, tuple[str, ...]] = {
     "Verdict": ("held", "dropped", "suspect", "outdated", "plain", "slow"),
 }
 
-_LIMITS_7: dict[str, Any] = {
+_LIMITS_8: dict[str, Any] = {"merges_in_order": False}
+_LIMITS_7 = _LIMITS_8 | {
     "probes": False,
     "overlaps_means": True,
     "keeps_ratio": False,
@@ -125,7 +126,7 @@ PROTOCOLS = {
     5: Protocol(version=14, limits=_LIMITS_5, fields=_FIELDS_5, has_earlier_step_sizes=True),
     6: Protocol(version=15, limits=_LIMITS_7, fields=_FIELDS_5),
     7: Protocol(version=18, limits=_LIMITS_7, fields=_FIELDS_7),
-    8: Protocol(version=19, limits={}, fields=_FIELDS_8),
+    8: Protocol(version=19, limits=_LIMITS_8, fields=_FIELDS_8),
 }
 """the earlier protocols, by format version"""
 

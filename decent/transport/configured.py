@@ -69,6 +69,7 @@ def run_settings(config: Config, values: int, itemsize: int, remote: bool) -> Ru
         merges_at_rest=config.merge.of == "rest",
         heals=config.heals,
         shares_progress=config.shares_progress and config.method.name == "network",
+        leaves_out_stale=config.method.name == "network",
     )
 
 

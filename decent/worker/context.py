@@ -20,6 +20,7 @@ from decent.worker.handover import ModelCopyLag
 from decent.worker.instrument import Instrument
 from decent.worker.pace import StepClock
 from decent.worker.slots import Array
+from decent.worker.staleness import Staleness
 from decent.worker.stored_fields import Checkpointed
 from decent.worker.wire import messages as m
 
@@ -70,7 +71,7 @@ class Limits:
     skips_silent: bool = True
     """whether means during the run continue without a peer that is silent, and not yet dead"""
     asks_about_missed: bool = True
-    """whether the merge asks other workers before it leaves out a dead one (see `missed_peers`)"""
+    """has no effect, and stays for programs that give it"""
     waits_before_training: bool = True
     """whether a real worker that is ready may wait for others, so that its first step looks long"""
     allows_for_delays: bool = True
@@ -123,6 +124,8 @@ class Limits:
     """whether steps wait until their contacts are made (see `contacts.ratio`)"""
     informs_schedule: bool = True
     """whether a user's schedule can read distances, changes and losses"""
+    merges_in_order: bool = True
+    """whether a merge sends its lowest chunks first, so that few are under way at a time"""
 
 
 class LocalPeers:
@@ -188,6 +191,8 @@ class Stats(Checkpointed):
     """worker → the parts in which its change was far larger than the others', but counted"""
     outdated: list[int] = field(default_factory=list)  # workers that ended too early for the merge
     weightless: list[int] = field(default_factory=list)  # all workers that the merge has left out
+    unreached: list[int] = field(default_factory=list)
+    """workers that were not there for the merge, and are not known to have stopped"""
     members: list[tuple[float, int, int]] = field(default_factory=list)
     """the time, the run's step and the number of living workers, whenever that number changed"""
     groups: int = 1  # the most that a fixed graph has fallen into during training
@@ -244,6 +249,9 @@ class Context:
     """is called inside the guard, so that no step uses the residual of DADAO's earlier ones"""
     history: ContactHistory | None = None
     """only with a user's schedule"""
+    staleness: Staleness = field(default_factory=Staleness)
+    route: Callable[[m.Packet], list[m.Packet]] = lambda packet: [packet]
+    """returns what to send for a packet, which differs if the link to its addressee is broken"""
 
     def __post_init__(self) -> None:
         self.bucket = TokenBucket(self.limits.bandwidth)
@@ -259,6 +267,7 @@ class Context:
         """Send a message, or let it wait for bandwidth if it has a payload."""
         if "reason" in fields:
             fields["reason"] = m.shorten_reason(fields["reason"])
+        fields["standing"] = self.staleness.standing(to, self.now_s)
         message = kind(src=self.me, dst=to, epoch=self.epoch, cut=self.cut, **fields)
         packet = m.Packet(message, payload)
         if payload is None or self.bucket.open:
@@ -270,7 +279,11 @@ class Context:
         """Put a packet into the outbox now."""
         self.stats.bytes_sent += packet.counted_bytes
         self.bucket.spend(packet.nbytes)
-        self.outbox.append(packet)
+        self.outbox += self.route(packet)
+
+    def is_peer_behind(self, peer: int) -> bool:
+        """Return whether the model of `peer` has to have the weight 0 (see `staleness`)."""
+        return self.staleness.is_peer_behind(peer, self.now_s)
 
     def send_waiting_payloads(self, resume: Callable[[int], None] = lambda peer: None) -> None:
         """Send what has waited for bandwidth, and `resume` the exchanges that have waited."""

@@ -165,6 +165,17 @@ class ProgressTracker:
         ]
         return min(1.0, max(shares, default=0.0))
 
+    def trails_by(self, steps: float) -> bool:
+        """Return whether this worker still trains, more than so many `steps` before a peer."""
+        lead = max((each.step for _, each in self.live_peer_reports()), default=0)
+        return not self.ended and lead - self.step > steps
+
+    def final_steps(self) -> int:
+        """Return the most own steps of a peer if all that have made steps have ended, and else 0."""
+        trained = [each for _, each in self.live_peer_reports() if each.steps]
+        has_ended = all(each.ended for each in trained)
+        return max((each.steps for each in trained if has_ended), default=0)
+
     def catch_up_target(self) -> float:
         """Return the fraction of training to which a slow worker may skip ahead.
 

@@ -43,6 +43,8 @@ class RunSettings:
     """the number of workers to which such a run can grow, if that is more than it begins with"""
     shares_progress: bool = False
     """whether each worker needs the progress of all others, and not only of its neighbours"""
+    leaves_out_stale: bool = False
+    """whether a model that is behind has the weight 0 (see `staleness`)"""
 
 
 @dataclass(frozen=True)

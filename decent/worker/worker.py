@@ -41,12 +41,14 @@ from decent.worker.pairs.exchanges import Exchanges
 from decent.worker.pairs.mixing import ChunkMixer
 from decent.worker.parcels import Parcels
 from decent.worker.peers.departure import LEFT, Departure
+from decent.worker.peers.detours import Detours
 from decent.worker.peers.membership import Membership
 from decent.worker.peers.overlay import Overlay, graph_and_members
 from decent.worker.peers.peer import Peer, Peers
 from decent.worker.progress import ProgressTracker
 from decent.worker.setup import Driver, RunSettings
 from decent.worker.slots import Array, Slots
+from decent.worker.staleness import Staleness
 from decent.worker.step_wait import StepWait
 from decent.worker.wire import messages as m
 
@@ -100,6 +102,7 @@ class Worker:
         rates = topology.neighbours(founder)
         self._first_neighbours = [*rates]
         self._turn = 0
+        self._has_skipped_download = False
         contacts = Never() if isinstance(schedule, Continuous) else schedule
         view = View.of(topology, founder, settings.seed, settings.steps)
         if me != founder:
@@ -123,6 +126,9 @@ class Worker:
         }
         self.peers = Peers({peer: Peer(peer, 0.0) for peer in rates if me == founder}, members)
         self.run_progress = ProgressTracker(clock, self.peers, settings.steps)
+        self._detours = Detours(context, self.peers)
+        context.route = self._detours.route
+        context.staleness = self._make_staleness(settings)
         self.wait = StepWait(context, self.peers, self.run_progress)
         self.mixing = MixingMeter()
         mixer = ChunkMixer(context, slots, meter, codec)
@@ -183,6 +189,7 @@ class Worker:
             "exchanges": self.exchanges,
             "means": self.means,
             "progress": self.run_progress,
+            "staleness": context.staleness,
         }
         if members is not None:
             parts["members"] = members
@@ -202,6 +209,15 @@ class Worker:
         if not settings.heals:
             whose["neighbours"] = sorted(rates)
         self.checkpoints = CheckpointCoordinator(context, whose, parts, settings.checkpoint_every)
+
+    def _make_staleness(self, settings: RunSettings) -> Staleness:
+        context = self.context
+        # DADAO's dual variables have to keep their sum, so none of its models may be left out.
+        is_used = settings.leaves_out_stale and not self.slots.system.residual.any()
+        staleness = Staleness(self.slots.chunks, context.limits.silent_s, is_used)
+        staleness.has_old_rate = self.run_progress.trails_by
+        staleness.unshared_steps = lambda: context.clock.steps - context.stats.shared_steps
+        return staleness
 
     @property
     def me(self) -> int:
@@ -299,9 +315,11 @@ class Worker:
         """Note that `steps` local steps are complete in total."""
         self.context.now_s = now_s
         if steps != self.context.clock.steps:
-            self.mixing.on_steps(steps - self.context.clock.steps, self.method.exchanges_made())
+            made = steps - self.context.clock.steps
+            self.mixing.on_steps(made, self.method.exchanges_made())
             self.context.clock.advance(steps, now_s)
             self.run_progress.on_steps(now_s)
+            self.context.staleness.on_steps(made, now_s)
             self.deferred.poll(now_s, step_ended=True)
             self.context.trace("gradient", steps=steps)
             self.context.instrument.on_steps(steps)
@@ -318,6 +336,10 @@ class Worker:
         for packet in self.checkpoints.take_ready():
             self._handle_when_free(packet)
         self.membership.poll()
+        if self.joining and (last := self.run_progress.final_steps()):
+            self._has_skipped_download = True
+            self.method.skip_download()
+            self._continue_at(last)
         self._start_due_communication()
         self.method.poll()
         self.parcels.poll()
@@ -348,10 +370,14 @@ class Worker:
 
     def receive(self, packet: m.Packet, now_s: float) -> None:
         """Handle a packet from a peer. Count and drop it if this worker cannot accept it."""
-        message = packet.message
         self.context.now_s = now_s
         self.context.bucket.refill(now_s)
         self.context.stats.bytes_received += packet.counted_bytes
+        if own := self._detours.receive(packet):
+            self._receive_own(own)
+
+    def _receive_own(self, packet: m.Packet) -> None:
+        message = packet.message
         peer = self.peers.get(message.src)
         if isinstance(message, m.Refuse):
             why = f"worker {message.src} refuses: {message.reason}"
@@ -365,6 +391,8 @@ class Worker:
             self.context.stats.damaged += 1  # it will be requested again
             self.context.trace("damaged", peer=message.src, what=message.kind)
         elif isinstance(message, m.ReduceMessage):
+            if peer is not None and peer.epoch == message.epoch:
+                self.membership.note_standing(message)
             if message.round < FIRST_MEAN or not self.checkpoints.defer(packet):
                 self._handle_when_free(packet)
         elif isinstance(message, m.Probe):
@@ -377,6 +405,7 @@ class Worker:
             self.membership.greet(peer)
         else:
             self.membership.on_sign_of_life(peer)
+            self.membership.note_standing(message)
             may_wait = not (self.joining and isinstance(message, m.ContinuousMessage))
             if not (may_wait and self.checkpoints.defer(packet)):
                 self._handle_when_free(packet)
@@ -505,6 +534,7 @@ class Worker:
         """Continue from a checkpoint, before `start`. Raise ConfigError if it is another
         worker's."""
         self.checkpoints.restore(tree)
+        self.context.staleness.trust_peers()
 
     @property
     def checkpoint_step(self) -> float:
@@ -533,6 +563,7 @@ class Worker:
 
     def start_download(self) -> None:
         """Read the parameters from a neighbour that has some. Call this before `start`."""
+        self.context.staleness.has_model = False
         self.method.begin_download()
 
     def _continue_at(self, steps: int, vector: Array | None = None) -> None:
@@ -541,6 +572,7 @@ class Worker:
         self.context.clock.advance(steps, self.context.now_s)
         self.run_progress.start_step_timing(self.context.now_s)
         self.checkpoints.step = steps
+        self.context.staleness.has_model = True
         self.context.stats.shared_steps = steps  # it has nothing that the others lack
         time = self.context.time
         if vector is not None:
@@ -599,6 +631,10 @@ class Worker:
         self.refresh(now_s)
         self.exchanges.mixing.check(vector)
         self.means.end()
-        reduction = self.reductions.join(round, vector, weight)
+        if not self.reductions and self.overlay is not None and self.overlay.search_all():
+            self.reductions.searches_until_s = now_s + 2 * self.context.limits.silent_s
+        reduction = self.reductions.join(
+            round, vector, 0.0 if self._has_skipped_download else weight
+        )
         self.poll(now_s)
         return reduction

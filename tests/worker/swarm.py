@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import networkx as nx
 import numpy as np
@@ -27,16 +27,29 @@ def graph_of(c: Cluster) -> nx.Graph:
     return graph
 
 
+def wobble(worker: Worker) -> None:
+    phase = worker.run_progress.step + worker.me
+    worker.slots.array[0] += 0.001 * np.sin(phase + np.arange(worker.slots.values))
+
+
 class Scripts:
     """Makes the steps of a cluster without a learner. A whole `batch` takes a worker `wholes_s`."""
 
-    def __init__(self, c: Cluster, batch: int, steps: int, wholes_s: Sequence[float]) -> None:
+    def __init__(
+        self,
+        c: Cluster,
+        batch: int,
+        steps: int,
+        wholes_s: Sequence[float],
+        learner: Callable[[Worker], None] = wobble,
+    ) -> None:
         self.taken = np.zeros((steps, batch), int)
         """how often each sample was trained on"""
         self.times_s = defaultdict[int, list[float]](list)
         """when the workers began each step"""
         self._c = c
         self._wholes_s = wholes_s
+        self._learner = learner
         for me in c.workers:
             self.start(me)
 
@@ -68,7 +81,7 @@ class Scripts:
         for step in range(steps):
             self._exchange(worker, chooser)
             while chooser.must_wait(c.now_s):
-                yield POLL_S
+                yield max(POLL_S, whole_s / 30)
                 self._exchange(worker, chooser)
             chooser._trial = range(0)  # a whole batch that is only timed would overlap all parts
             own = chooser.slice_at(step)
@@ -76,7 +89,7 @@ class Scripts:
                 self.times_s[step].append(c.now_s)
                 yield whole_s * own.share
                 self.taken[step, own.to_indices(batch)] += 1
-                worker.slots.array[0] += 0.001 * np.sin(step + me + np.arange(worker.slots.values))
+                self._learner(worker)
                 worker.advance(worker.context.clock.steps + 1, c.now_s)
             chooser.on_step(TimedStep(own.share, whole_s * own.share), c.now_s)
         chooser.end()

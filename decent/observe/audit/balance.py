@@ -214,7 +214,7 @@ def _check_merges(ledgers: Ledgers) -> Iterator[Finding]:
     for among in sorted({tuple(each.among) for each in merges.values()}):
         inside = {me: each for me, each in merges.items() if tuple(each.among) == among}
         parts = list(inside.values())
-        weights = [each.weight for each in parts] if len(parts) == len(among) else None
+        weights = [each.weight for each in parts] if inside.keys() == {*among} else None
         if weights is not None and not sum(weights) > 0:
             yield Finding(
                 f"the merge of workers {among} has only weights of 0", [*among], parts[0].s

@@ -192,7 +192,7 @@ class Connections:
         """If `peer` is silent, or gets no payloads, try its next address. Return whether there is a
         new connection."""
         is_new = self._has_members and not peer.is_handshake_complete
-        if now_s - peer.heard_s <= 2 * self._spec.settings.limits.beat_s and not is_new:
+        if now_s - peer.linked_s <= 2 * self._spec.settings.limits.beat_s and not is_new:
             self._busy_s.pop(peer.id, None)
             search = self._searches[peer.id]
             search.on_answer(now_s)

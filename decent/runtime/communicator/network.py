@@ -124,7 +124,7 @@ class Network:
         """Return the frames of a packet, whose payload may stay in shared memory."""
         message = packet.message
         location = None
-        if isinstance(message, m.ChunkRequest | m.Reply):
+        if isinstance(message, m.ChunkRequest | m.Reply) and not message.path:
             answer = not isinstance(message, m.ChunkRequest)
             key = message.seq, message.chunk
             location = self.near.outgoing(message.dst, answer, key, packet.payload)

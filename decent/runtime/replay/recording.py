@@ -47,7 +47,6 @@ from decent.worker.wire import frames
 Line = list[Any]
 EARLIER_LIMITS: dict[str, Any] = {
     "stall_s": 3.0,
-    "asks_about_missed": False,
     "waits_before_training": False,
     "costs": Costs(),
 }

@@ -3,8 +3,10 @@
 Its peers keep their updates for it. One that is alone makes so few that they last.
 
 If both sides have trained in the meantime, each has counted its changes in full, and the sum would
-go twice as far. So their parameters do not follow the other side's updates of that time. The
-differences to the common model are then sent like any others, which averages the two sides.
+go twice as far. So the two histories have *forked*, and never get each other's updates. The side
+that is behind, or else the smaller one, takes its updates out of its common model again, and
+catches up with the other's. Unless it is behind it keeps its parameters. Their difference to the
+common model is then sent like any other, which averages the two sides once, by their weights.
 """
 
 from __future__ import annotations
@@ -21,10 +23,6 @@ LONGEST_S = 300.0
 """for how long updates are kept for a peer that counts as dead"""
 FILL = 0.8
 """the fraction of the history's capacity that a worker alone fills in `LONGEST_S`"""
-LEAST_SHARE = 0.25
-"""A side that has made less than this share of the other's steps has not trained, but slept."""
-FEW_ROUNDS = 4
-"""If at most this many rounds of a peer's updates are missing, others have relayed them."""
 
 
 class PeerOutage(NamedTuple):
@@ -33,23 +31,24 @@ class PeerOutage(NamedTuple):
     peer: Peer
     status: m.Status
     began_s: float
-    own_steps: float  # of this worker, at about the time of that status
     rate: float | None  # of the link to it, in bytes per second
 
 
 class PeerOutages:
     """The peers that one worker has lost, and that may return."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, workers: int) -> None:
         self._context = context
         self._breaks: dict[int, PeerOutage] = {}
+        self._lost: set[int] = set()  # since the latest update
+        self.absences = [0] * workers
+        """how often this history has gone on without each worker"""
 
-    def begin(self, peer: Peer, status: m.Status, rate: float | None) -> None:
+    def begin(self, peer: Peer, status: m.Status | None, rate: float | None) -> None:
         """Note that a peer counts as dead."""
-        context = self._context
-        silent_steps = context.limits.dead_s / (context.clock.step_s or math.inf)
-        own_steps = context.clock.steps - silent_steps
-        self._breaks[peer.id] = PeerOutage(peer, status, context.now_s, own_steps, rate)
+        self._lost.add(peer.id)
+        if status is not None:
+            self._breaks[peer.id] = PeerOutage(peer, status, self._context.now_s, rate)
 
     def _recoverable_outages(self, history: UpdateHistory) -> list[PeerOutage]:
         """Return the outages whose peers can still catch up from the buffered updates."""
@@ -72,19 +71,46 @@ class PeerOutages:
         rates = (min(lasting, each.rate or math.inf) for each in self._recoverable_outages(history))
         return min(rates, default=math.inf)
 
-    def on_status(self, status: m.Status, history: UpdateHistory, pieces: int) -> None:
-        """End a peer's outage when a status message arrives from it.
+    def on_update(self) -> None:
+        """Note that the common model has gone on, while the lost peers were not counted."""
+        while self._lost:
+            self.absences[self._lost.pop()] += 1
 
-        Mark the updates made while both sides trained apart. `pieces` is the number of pieces in
-        the model.
-        """
-        ended = self._breaks.pop(status.src, None)
-        if ended is None or not ended.status.root == status.root == history.root:
-            return
-        steps = self._context.clock.steps - ended.own_steps, status.steps - ended.status.steps
-        if min(steps) < LEAST_SHARE * max(steps):
-            return
-        for worker in (status.src, *self._breaks):
-            origin = history.origins[worker]
-            if status.counts[worker] > origin.count + FEW_ROUNDS * pieces:
-                origin.apart_until = max(origin.apart_until, status.counts[worker])
+    def on_status(self, status: m.Status) -> None:
+        """End a peer's outage, because its status has arrived."""
+        self._breaks.pop(status.src, None)
+        self._lost.discard(status.src)
+
+    def left_out_by(self, status: m.Status) -> list[int]:
+        """Return the workers that a peer's history has gone on without, unknown to this one."""
+        return [k for k, count in enumerate(status.absences) if count > self.absences[k]]
+
+    def _left_out_here(self, status: m.Status) -> list[int]:
+        return [k for k, count in enumerate(status.absences) if count < self.absences[k]]
+
+    def has_forked(self, status: m.Status) -> bool:
+        """Return whether this history and a peer's have gone on without each other's workers."""
+        if status.absences == tuple(self.absences):
+            return False
+        there = self.left_out_by(status)
+        here = self._left_out_here(status)
+        return bool(there and here) and (self._context.me in there or status.src in here)
+
+    def has_to_yield(self, status: m.Status) -> bool:
+        """Return whether a peer's history counts, of two that have forked."""
+        there = self.left_out_by(status)
+        here = self._left_out_here(status)
+        return (len(there), here) < (len(here), there)
+
+    def is_still_absent(self, worker: int, status: m.Status | None) -> bool:
+        """Return whether this history has gone on without a peer, which has yet to follow it."""
+        return (status.absences[worker] if status else 0) < self.absences[worker]
+
+    def merge(self, status: m.Status) -> None:
+        """Note the absences of a peer that has the same history."""
+        self.absences = [*map(max, self.absences, status.absences)]
+
+    def adopt(self, status: m.Status) -> None:
+        """Give up this history for that of a peer."""
+        self.absences = [*status.absences]
+        self._lost.clear()

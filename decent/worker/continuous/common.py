@@ -88,12 +88,12 @@ class CommonModel:
             values.flags.writeable = False
         return list(self.pieces)
 
-    def add(self, piece: int, update: SparseVector | DenseVector) -> None:
-        """Add an update to the model piece `piece`."""
+    def add(self, piece: int, update: SparseVector | DenseVector, sign: int = 1) -> None:
+        """Add an update to the model piece `piece`; with the `sign` −1, subtract it."""
         if isinstance(update, DenseVector):
-            update.add_to(self.make_room(piece, update), run=self._run or run_here)
+            update.add_to(self.make_room(piece, update), sign, self._run or run_here)
             return
-        sums = self.pieces[piece][update.positions] + update.integers
+        sums = self.pieces[piece][update.positions] + sign * update.integers
         self._writable_piece(piece, sums)[update.positions] = sums
 
     def make_room(self, piece: int, update: DenseVector) -> Array:

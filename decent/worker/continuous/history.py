@@ -67,7 +67,6 @@ class UpdatesFromWorker:
     attempts: int = 0  # requests since the last progress
     source: int | None = None  # the peer that was asked last
     probed_s: float | None = None  # when a probe has followed the missing ones
-    apart_until: int = 0  # the last one that it has made while both trained apart
 
     @property
     def evicted_count(self) -> int:
@@ -136,6 +135,16 @@ class UpdateHistory:
         origin.attempts = 0
         origin.probed_s = None
         self._keep_for_retransmission(entry)
+
+    def remove_latest(self, worker: int) -> StoredUpdate:
+        """Take the latest update of `worker` out of the history, and return it."""
+        origin = self.origins[worker]
+        entry = origin.kept.pop()
+        self._kept_bytes -= entry.payload.nbytes + OVERHEAD
+        self.origins[worker] = UpdatesFromWorker(
+            origin.count - 1, entry.content.previous, origin.kept
+        )
+        return entry
 
     def updates_between(self, worker: int, first: int, last: int) -> Iterator[StoredUpdate]:
         """Yield the stored updates of `worker` numbered `first` to `last`, at most `BATCH`."""

@@ -115,6 +115,12 @@ class ContinuousMeans:
         self._begins = False
         self.recovery.has_parameters = False
 
+    def skip_download(self) -> None:
+        """Go to the final merge without a common model."""
+        self.recovery.has_parameters = True
+        self.replica.discard_common_model()
+        self._fixed = True
+
     def rejoin_after_restart(self, up_to_date: bool) -> None:
         """Rejoin a run in progress after this worker has restarted.
 
@@ -125,8 +131,8 @@ class ContinuousMeans:
         self.replica.came_late = True
         self.replica.start_again()
 
-    def _on_model_downloaded(self, source: m.Status, kept: bool) -> None:
-        if not self.recovery.has_parameters:
+    def _on_model_downloaded(self, source: m.Status | None, kept: bool) -> None:
+        if source is not None and not self.recovery.has_parameters:
             self._on_joined(source.steps)
         if kept and not self._merges_whole_models:
             self.sender.resume_final_flush()
@@ -192,7 +198,7 @@ class ContinuousMeans:
     def _current_stage(self) -> m.Stage:
         if self._fixed:
             return m.Stage.FIXED
-        if self.sender.done and self.replica.complete:
+        if self.sender.done and self.replica.can_send:
             return m.Stage.SENT
         return m.Stage.ENDING if self.sender.ending else m.Stage.TRAINING
 
@@ -202,6 +208,7 @@ class ContinuousMeans:
             self._current_stage,
             replica.history.root,
             replica.complete,
+            replica.catches_up,
             replica.screen.holds,
             self.sender.flushed,
             self.sender.can_aggregate,
@@ -252,6 +259,8 @@ class ContinuousMeans:
             "recent": replica.screen.recent,
             "round_s": self.sender.round_s,
             "flushed": self.sender.flushed,
+            "absences": tuple(replica.breaks.absences),
+            "catches_up": replica.catches_up,
             "collects": self.sender.can_aggregate,
             "dropped": context.stats.left_out.get(str(context.me), 0),
         }
@@ -262,13 +271,15 @@ class ContinuousMeans:
 
     def _on_status(self, other: PeerState, status: m.Status) -> None:
         before = other.status
-        if not len(status.counts) == len(status.forgotten) == self.replica.workers:
+        lists = status.counts, status.forgotten, status.absences
+        if any(len(each) != self.replica.workers for each in lists):
             self.context.refuse(f"a status of worker {status.src} for another number of workers")
             return
         if status.report.worker != status.src or (before and status.sent_s < before.sent_s):
             return
         other.status = status
-        self.replica.breaks.on_status(status, self.replica.history, len(self.replica.common.spans))
+        self.replica.breaks.on_status(status)
+        self.recovery.compare_histories(other, status, may_yield=not self._fixed)
         queued_s = other.meter.on_message(status.sent_s, self.context.now_s)
         other.status_s = self.context.now_s - queued_s
         if status.receipt is not None:
@@ -302,8 +313,7 @@ class ContinuousMeans:
         others = self.replica.others
         for worker in dead & others.keys():
             other = others[worker]
-            if other.status is not None:
-                self.replica.breaks.begin(other.peer, other.status, other.link.rate)
+            self.replica.breaks.begin(other.peer, other.status, other.link.rate)
             others[worker] = PeerState(other.peer)
 
     def send_heartbeats(self) -> None:
@@ -330,6 +340,8 @@ class ContinuousMeans:
             return
         elif isinstance(message, m.Values):
             self.recovery.on_values(message, payload)
+        elif self._is_ignored(other):
+            return
         elif isinstance(message, m.Update):
             self._on_update(other, message, payload)
         elif isinstance(message, m.Proposal):
@@ -338,6 +350,12 @@ class ContinuousMeans:
             self.recovery.note_gaps()
             if self.replica.is_large:  # where that takes long, and messages are many
                 self._look_for_gaps_s = self.context.now_s + self.context.limits.beat_s
+
+    def _is_ignored(self, other: PeerState) -> bool:
+        """Return whether a peer's updates may be from another history, or from an old model."""
+        peer = other.peer.id
+        is_apart = other.is_ignored or self.replica.breaks.is_still_absent(peer, other.status)
+        return is_apart or self.context.is_peer_behind(peer)
 
     def _on_proposal(self, other: PeerState, proposal: m.Proposal, payload: Array) -> None:
         replica = self.replica
@@ -407,7 +425,7 @@ class ContinuousMeans:
         """
         step = self._progress.step
         replica = self.replica
-        if self.sender.flushed != step or not replica.complete:
+        if self.sender.flushed != step or not replica.can_send:
             return 0
         for other in replica.live_peers:
             status = other.status
@@ -415,7 +433,7 @@ class ContinuousMeans:
             if status is None or report is None:
                 return 0
             part = report.training.part
-            if part is None or part.restore.is_waiting:
+            if part is None or part.restore.is_waiting or other.is_ignored or status.catches_up:
                 continue
             trains = part.share or part.is_due_before(step)
             if not trains or status.steps + report.training.ahead > step:
@@ -450,7 +468,7 @@ class ContinuousMeans:
         me = self.context.me
         count = self.replica.history.origins[me].count
         statuses = self.replica.statuses(same_root=True)
-        if self.replica.screen.holds or not self.replica.complete:
+        if self.replica.screen.holds or not self.replica.can_send:
             return []
         if self.sender.done and all(each.counts[me] >= count for each in statuses):
             return [each.src for each in statuses]
@@ -470,8 +488,9 @@ class ContinuousMeans:
     def _has_final_updates(self) -> bool:
         """Return whether all workers have sent their last update, and this one has them all."""
         replica = self.replica
-        statuses = [other.status for other in replica.peers_not_dead]
-        if not self.sender.done or not replica.complete:
+        lacks_model = self.context.staleness.lacks_model
+        statuses = [each.status for each in replica.peers_not_dead if not lacks_model(each.peer.id)]
+        if not self.sender.done or not replica.can_send:
             return False
         if any(each is None or each.stage < m.Stage.SENT for each in statuses):
             self._stalled_s = None
@@ -480,7 +499,7 @@ class ContinuousMeans:
         lacks = any(
             each.root != history.root or any(map(int.__gt__, each.counts, history.counts))
             for each in statuses
-            if each is not None
+            if each is not None and each.complete
         )
         if self._stalled_s is None:
             self._stalled_s = self.context.now_s
@@ -520,7 +539,8 @@ class ContinuousMeans:
         replica = self.replica
         for piece, span in enumerate(replica.common.spans):
             own = replica.slots.array[0, span]
-            yield span.start, replica.common.values(piece) if replica.complete else own
+            is_usable = replica.complete and not replica.catches_up
+            yield span.start, replica.common.values(piece) if is_usable else own
 
     # checkpoints
 
@@ -531,6 +551,8 @@ class ContinuousMeans:
             "history": replica.history.state() if replica.complete else None,
             "common": replica.common.pieces if replica.complete else [],
             "dense pieces": replica.has_dense_pieces,
+            "absences": replica.breaks.absences,
+            "catches up": replica.catches_up,
             "usual": replica.screen.usual,
             "ratio": replica.step_size.ratio,
             "drifts": replica.drift.is_wanted,
@@ -548,6 +570,8 @@ class ContinuousMeans:
         replica = self.replica
         self._begins = False
         replica.divide_model(state.get("dense pieces", False))
+        replica.breaks.absences = state.get("absences", replica.breaks.absences)
+        replica.catches_up = state.get("catches up", False)
         replica.screen.usual = state["usual"]
         replica.step_size.ratio = state["ratio"]
         replica.drift.is_wanted |= state.get("drifts", False)  # 0.5.0 began by itself

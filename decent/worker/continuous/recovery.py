@@ -4,13 +4,14 @@ A worker reads the whole model of a peer in these cases:
 
     it has none                   it has joined late, or has restarted
     no peer keeps what it lacks   it was away for long (see `breaks`)
+    it cannot take back its own   it has trained apart for long
     the peer's is of a later      most scripts have written new values (see `screen`)
     generation
-    neither can follow the other  they began with different parameters, or the network was split.
-                                  The one with far fewer steps reads, or else the higher number
+    neither can follow the other  they began with different parameters. The one with far fewer
+                                  steps reads, or else the higher number
 
-In the last case, a worker that has made about as many steps keeps its own parameters. Their
-difference to the new common model is then sent like any other, so the two sides are averaged.
+A worker that has trained about as much as its source keeps its own parameters. Their difference to
+the new common model is then sent like any other, so the two sides are averaged.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from collections.abc import Callable
 
 from decent.errors import RuntimeFault
 from decent.worker.continuous.history import BATCH, UpdateHistory, UpdatesFromWorker
-from decent.worker.continuous.replica import Replica
+from decent.worker.continuous.replica import PeerState, Replica
 from decent.worker.continuous.transfer import (
     ModelDownload,
     ModelSnapshot,
@@ -34,6 +35,8 @@ from decent.worker.wire.frames import largest_payload
 
 FEW_STEPS = 20
 """the number of steps that a worker may always lag without counting as outdated"""
+IN_FLIGHT = 2
+"""A worker has caught up if it lacks at most so many rounds of each peer's updates."""
 UNREAD_S = 10.0
 """a snapshot is given up after this time without a request"""
 
@@ -41,11 +44,13 @@ UNREAD_S = 10.0
 class Recovery:
     """Fetches missed updates or the whole model for a `replica`, and serves peers that need them.
 
-    `on_complete(source, kept)` is called when the whole model has been read: with the status of the
-    source, and whether this worker has kept its own parameters.
+    `on_complete(source, kept)` is called when the whole model has been read, or this worker has
+    caught up: with the status of a source, and whether it has kept its own parameters.
     """
 
-    def __init__(self, replica: Replica, on_complete: Callable[[m.Status, bool], None]) -> None:
+    def __init__(
+        self, replica: Replica, on_complete: Callable[[m.Status | None, bool], None]
+    ) -> None:
         self.reading: ModelDownload | None = None
         self.has_parameters = True
         """false while a worker that has joined waits for its first model"""
@@ -55,6 +60,7 @@ class Recovery:
         self._snapshots: dict[int, ModelSnapshot] = {}  # by the peer that reads it
         self._cut_off_from: set[int] = set()  # peers that have forgotten what this worker lacks
         self._keeps = False  # its parameters, when it has read a model
+        self._led_s = -math.inf  # when a peer was last known that does not catch up itself
         self._give_up_s = math.inf  # if it has no parameters by then
         self._choose_at_s = -math.inf  # when to look again for a peer with a better model
 
@@ -88,6 +94,84 @@ class Recovery:
             self.reading.poll()
         if not self.has_parameters:
             self._check_join_timeout()
+        if self._replica.catches_up and self._has_caught_up():
+            self._context.deferred.run("caught up", self._finish_catching_up, now_s)
+
+    # after a break
+
+    def compare_histories(self, other: PeerState, status: m.Status, may_yield: bool) -> None:
+        """Decide from a peer's status whether to ignore that peer, or to follow its history."""
+        replica = self._replica
+        breaks = replica.breaks
+        staleness = self._context.staleness
+        is_behind = self._context.is_peer_behind(status.src)
+        is_comparable = status.complete and replica.complete and status.root == replica.history.root
+        has_forked = is_comparable and breaks.has_forked(status)
+        other.is_ignored = has_forked or (is_behind and status.complete)
+        if is_behind or not is_comparable:
+            return
+        is_stale = staleness.is_behind and (has_forked or staleness.lag > 1)
+        if may_yield and (is_stale or (has_forked and breaks.has_to_yield(status))):
+            other.is_ignored = False
+            if has_forked or not replica.catches_up:
+                self._yield_to(status)
+        if not other.is_ignored:
+            breaks.merge(status)
+
+    def _yield_to(self, status: m.Status) -> None:
+        """Take back the updates that a peer's history will never have, and catch up with it."""
+        replica = self._replica
+        me = self._context.me
+        self._context.trace("catching up", peer=status.src)
+        left_out = replica.breaks.left_out_by(status)
+        self._adopt_history_of(status)
+        replica.catches_up = True
+        replica.held.parts.clear()
+        replica.sums.of_block.clear()
+        self._led_s = self._context.now_s
+        statuses = replica.statuses(same_root=True)
+        for worker in {me, *left_out}:
+            count = max(each.counts[worker] for each in [status, *statuses])
+            if count < replica.history.origins[worker].evicted_count:
+                self._keeps = True
+                replica.discard_common_model()
+                return
+            replica.take_back(worker, count)
+
+    def _adopt_history_of(self, status: m.Status) -> None:
+        """Ignore the peers that have yet to follow the history of `status`, as this worker does."""
+        breaks = self._replica.breaks
+        breaks.adopt(status)
+        for other in self._replica.others.values():
+            other.is_ignored |= other.status is not None and breaks.has_forked(other.status)
+
+    def _has_caught_up(self) -> bool:
+        replica = self._replica
+        if not replica.complete:
+            return False
+        statuses = replica.statuses(same_root=True)
+        is_led = any(each.complete and not each.catches_up for each in statuses)
+        if is_led:
+            self._led_s = self._context.now_s
+        elif self._context.now_s < self._led_s + self._context.limits.dead_s:
+            return False
+        allowed = IN_FLIGHT * len(replica.common.spans)
+        counts = [count + allowed for count in replica.history.counts]
+        return all(all(map(int.__le__, each.counts, counts)) for each in statuses)
+
+    def _finish_catching_up(self) -> None:
+        if self._replica.catches_up and self._replica.complete:
+            self._replica.catches_up = False
+            self._go_on(None, kept=not self._context.staleness.is_behind)
+
+    def _go_on(self, source: m.Status | None, kept: bool) -> None:
+        """Go on from the common model, which replaces the parameters unless they are `kept`."""
+        if kept:
+            self._replica.reset_outlier_baseline()
+        else:
+            self._replica.load_common_model()
+        self._on_complete(source, kept)
+        self._context.staleness.on_taken(None, 1.0)
 
     # single updates
 
@@ -207,7 +291,6 @@ class Recovery:
             self._abort_download()
             return
         reading.receive(values, payload, replica.common)
-        self._give_up_s = math.inf
         if reading.complete:
             self._context.deferred.run("read", self._finish_download, self._context.now_s)
 
@@ -221,12 +304,10 @@ class Recovery:
         self.reading = None
         self._keeps = False
         replica.complete = True
-        if kept:
-            replica.reset_outlier_baseline()
-        else:
-            replica.load_common_model()
-        self._on_complete(source, kept)
+        if not replica.catches_up:
+            self._go_on(source, kept)
         self.has_parameters = True
+        self._give_up_s = math.inf
 
     def _choose_source(self) -> None:
         """Start to download a peer's model, if this worker's copy is missing or outdated."""
@@ -240,6 +321,7 @@ class Recovery:
                 replica.use_pieces_of(status.root)
                 self._cut_off_from.clear()
                 self._keeps = keeps
+                self._adopt_history_of(status)
                 source = replica.others[status.src].peer
                 self.reading = ModelDownload(self._context, source, self._runs)
                 self._context.trace("reading the model", peer=source.id)
@@ -262,6 +344,8 @@ class Recovery:
                 return None
             if all(map(int.__le__, history.evicted_counts, status.counts)):
                 return False  # the peer can follow this worker
+        if self._context.staleness.is_behind:
+            return False
         steps = self._context.clock.steps
         if _is_many_steps_behind(steps, status.steps):
             return False
@@ -297,6 +381,8 @@ class Recovery:
     def _check_join_timeout(self) -> None:
         context = self._context
         start_s = context.limits.start_s
+        if self.reading is not None:  # whose source is alive
+            self._give_up_s = math.inf
         self._give_up_s = min(self._give_up_s, context.now_s + start_s)
         if context.now_s >= self._give_up_s:
             message = (

@@ -42,6 +42,7 @@ class PeerState:
     meter: DelayMeter = field(default_factory=DelayMeter)
     link: LinkRate = field(default_factory=LinkRate)
     proposals: dict[Block, int] = field(default_factory=dict)  # the `seq` of its latest ones
+    is_ignored: bool = False  # its model is behind, or its history has forked
 
     @property
     def round_trip_s(self) -> float:
@@ -68,7 +69,7 @@ class Replica:
         self.history = UpdateHistory.beginning_at(
             0, 0, self.workers, history_capacity_bytes(slots.values)
         )
-        self.breaks = PeerOutages(context)
+        self.breaks = PeerOutages(context, self.workers)
         self.step_size = StepSize(self.workers, slots.values, power)
         self.drift = DriftCorrection()
         self.is_large = context.limits.has_collectors and self.workers >= LEAST_COLLECTORS
@@ -77,6 +78,8 @@ class Replica:
         """whether the workers are known to have different data"""
         self.complete = False
         """whether there is a common model, and this worker has all of it"""
+        self.catches_up = False
+        """whether the common model is on its way to a peer's. The parameters do not follow it"""
         self.read_s = -math.inf
         """when a peer has last read from the common model"""
         self.came_late = False
@@ -118,12 +121,17 @@ class Replica:
         """The peers that are not declared dead: alive, silent, or not connected yet."""
         return [other for other in self.others.values() if other.peer.state != "dead"]
 
+    @property
+    def can_send(self) -> bool:
+        """Whether the difference to the common model is something to give to the others."""
+        return self.complete and not (self.catches_up or self.context.staleness.is_behind)
+
     def statuses(self, same_root: bool = False) -> list[m.Status]:
-        """Return the latest status message of each live peer.
+        """Return the latest status message of each live peer that is not ignored.
 
         With `same_root`, skip peers whose common model began with other initial values.
         """
-        found = [other.status for other in self.live_peers if other.status is not None]
+        found = [other.status for other in self.live_peers if other.status and not other.is_ignored]
         return [each for each in found if not same_root or each.root == self.history.root]
 
     def unsent_changes(self, piece: int) -> Changes:
@@ -217,6 +225,18 @@ class Replica:
         self.complete = False
         self.version += 1
 
+    def take_back(self, worker: int, count: int) -> None:
+        """Take the updates of `worker` after the first `count` out of the common model."""
+        while self.history.origins[worker].count > count:
+            content, payload = self.history.remove_latest(worker)
+            self.common.add(self._piece_of(content), self.decode(content, payload), sign=-1)
+            self.context.keep_alive()
+        self.version += 1
+
+    def _piece_of(self, content: m.Content) -> int:
+        is_collected = content.piece >= len(self.common.spans)
+        return self.blocks.find_by_id(content.piece).piece if is_collected else content.piece
+
     def load_common_model(self) -> None:
         """Replace this worker's parameters by the common model."""
         self.aside.clear()
@@ -249,27 +269,21 @@ class Replica:
         """Add an update to the common model and to this worker's own parameters.
 
         If this worker has made it just now, `own_weight` is the factor of its own difference in
-        it. Then that difference is taken out of the parameters too, once `held` allows it. They do
-        not follow an update that was made during a break (see `breaks`).
+        it. Then that difference is taken out of the parameters too, once `held` allows it.
         """
-        piece = entry.content.piece
-        is_collected = piece >= len(self.common.spans)
-        if is_collected:
-            piece = self.blocks.find_by_id(piece).piece
+        piece = self._piece_of(entry.content)
         self.history.append(entry)
+        self.breaks.on_update()
         self._observe(entry, piece, update)
-        was_apart = entry.content.number <= self.history.origins[entry.content.origin].apart_until
-        if own_weight is None and not (was_apart or self.screen.holds or piece in self.aside):
+        stays = self.catches_up or self.screen.holds
+        if own_weight is None and not (stays or piece in self.aside):
             self._receive(piece, update)
             return
         self.common.add(piece, update)
         factor = 1.0 if own_weight is None else 1 - 1 / own_weight
-        if was_apart:
-            self.screen.note_unsent(piece, self.unsent_changes(piece).values)
-            self.version += 1
-        elif self.screen.holds:
+        if stays:
             return
-        elif piece in self.aside:
+        if piece in self.aside:
             offset = self.aside[piece].offset
             if isinstance(update, DenseVector):
                 update.add_to(offset, -LOOK_AHEAD * UNIT)

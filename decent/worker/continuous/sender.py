@@ -125,8 +125,9 @@ class Sender:
 
     @property
     def effective_weight(self) -> float:
-        """This worker's weight in the average; 0 while its updates are dropped as outliers."""
-        return 0.0 if self._replica.screen.dropped else self.weight
+        """This worker's weight in the average; 0 while it is behind, or makes only outliers."""
+        is_away = self._replica.catches_up or self._context.staleness.is_behind
+        return 0.0 if is_away or self._replica.screen.dropped else self.weight
 
     def weights(self) -> list[float]:
         """Return the weights of this worker and of the peers that are not dead."""
@@ -193,7 +194,7 @@ class Sender:
         replica = self._replica
         if self._difference is not None and not self._waits:
             return -math.inf
-        if self._waits or self.done or not replica.complete or replica.screen.holds:
+        if self._waits or self.done or not replica.can_send or replica.screen.holds:
             return math.inf
         next_s = max(self._outbox.free_s, -math.inf if self._has_work else self._sum_due_s)
         is_later = next_s > self._context.now_s  # then all peers need not be looked at yet
@@ -222,6 +223,8 @@ class Sender:
             if status is None:
                 if other.peer.state == "alive" or not replica.came_late:  # its weight is needed
                     return False
+            elif other.is_ignored or status.catches_up or status.stage is m.Stage.FIXED:
+                continue
             elif other.peer.state == "alive" and status.root == replica.history.root:
                 if status.counts[me] > count:  # updates from before this worker's restart
                     return False
@@ -257,7 +260,7 @@ class Sender:
         """Return how much this worker's updates count, from all workers' weights and speeds."""
         members = [WeightedWorker(self.weight, self._progress.report())]
         for other in self._replica.peers_not_dead:
-            status = other.status
+            status = None if other.is_ignored else other.status
             if status is not None and status.weight and not self._has_ended_early(status):
                 members.append(
                     WeightedWorker(status.weight, self._progress.reports.get(status.src))
@@ -272,7 +275,7 @@ class Sender:
         """Compute the unsent changes in the next model piece, and check them for outliers."""
         self._waits = False
         replica = self._replica
-        if self.done or not replica.complete:
+        if self.done or not replica.can_send:
             return
         if self._round is None or self._round.piece >= len(replica.common.spans):
             self._round = self._begin_round()  # a model that was read may have fewer pieces
@@ -482,7 +485,7 @@ class Sender:
         if not replica.is_large or self._context.limits.merges_whole:
             return False
         is_pausing = self.ending or self._is_flushing or self._has_flushed
-        return replica.complete and not (is_pausing or replica.screen.holds)
+        return replica.can_send and not (is_pausing or replica.screen.holds)
 
     def _choose_collectors(self, round_s: float) -> list[int]:
         """Return the workers that aggregate the next round's updates; [] to broadcast directly."""
@@ -526,7 +529,7 @@ class Sender:
         """Broadcast the largest values of the next block's aggregated updates."""
         self._waits = False
         replica = self._replica
-        if self.done or not replica.complete or self._sum_due_s == math.inf:
+        if self.done or not replica.can_send or self._sum_due_s == math.inf:
             return
         block, total = next(iter(replica.sums.of_block.items()))
         rounds_s = [self.round_s, *(each.round_s for each in replica.statuses())]

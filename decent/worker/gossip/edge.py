@@ -11,7 +11,8 @@ stays, and what was not sent stays in x − z. Each piece of the model has its o
 z begins as the initial model. If the ends find that their copies differ, as after a restart, both
 begin a new *generation* with z = 0. Its first exchanges only move z, until that has reached the
 models; mixing before then would add the error of the code for whole parameters. Both ends would
-send nearly the same in them, so they take turns.
+send nearly the same in them, so they take turns. After a break in which the models have moved far
+from z, it approaches them in the same way.
 """
 
 from __future__ import annotations
@@ -44,6 +45,8 @@ SETTLED = 0.95
 """z has reached the models when an exchange leaves this share of the distance, or more"""
 SETTLED_IN_THIRDS = 0.6
 """the same for the dense code, where an exchange leaves a third (see `_in_thirds`)"""
+FAR = 3.0
+"""After a break, z has to approach the models if it is so many times as far away as usual."""
 CHECKED = 64
 """the approximate number of values of z that the ends compare in an exchange"""
 
@@ -72,6 +75,7 @@ class Piece:
     """from x to z before the latest exchange while z approaches the models, and None afterwards"""
     distances: float = 0.0
     """the sum of ‖x − z‖ over the later exchanges"""
+    is_after_break: bool = False
 
 
 class EdgeModel:
@@ -102,6 +106,11 @@ class EdgeModel:
         self.z.clear()
         self.pieces = [Piece(distance=math.inf) for _ in self.z.spans]
 
+    def on_break(self) -> None:
+        """Note that the edge has had no exchange for a while."""
+        for piece in self.pieces:
+            piece.is_after_break = True
+
     @property
     def is_settled(self) -> bool:
         """Whether z has reached this end's model in all pieces."""
@@ -119,7 +128,7 @@ class EdgeModel:
             values = values[:: values.size // CHECKED | 1].astype(np.int64)
         return m.checksum(values)
 
-    def encode(self, piece: int, weight: float) -> Half | None:
+    def encode(self, piece: int, weight: float, may_mix: bool = True) -> Half | None:
         """Return this end's half of the next exchange, or None if training has diverged."""
         slots = self._slots
         if len(slots.array) > 1:
@@ -129,9 +138,12 @@ class EdgeModel:
         if changes.reach(LARGEST):
             return None
         state = self.pieces[piece]
+        if state.is_after_break and changes.norm * state.number > FAR * state.distances:
+            state.distance = math.inf
+        state.is_after_break = False
         if state.distance is not None:
             changes, state.distance = self._approach(changes, state.distance)
-        mixes = state.distance is None
+        mixes = may_mix and state.distance is None
         if mixes:
             state.distances += changes.norm
         elif self._context.limits.settles_in_turns:
@@ -141,8 +153,8 @@ class EdgeModel:
             weight = 1.0
         if mixes and self._own_code:
             return self._own_half(piece, changes, weight, self._own_code)
-        layers, payload, vector = self._compress(changes, bits=1 if mixes else 2)
-        return Half(m.Terms(layers, weight, mixes, self.checksum(piece)), payload, vector)
+        layers, payload, vector, left = self._compress(changes, bits=1 if mixes else 2)
+        return Half(m.Terms(layers, weight, mixes, self.checksum(piece), left), payload, vector)
 
     def _own_half(
         self, piece: int, changes: Changes, weight: float, code: Compressed
@@ -157,9 +169,12 @@ class EdgeModel:
             )
         terms = m.Terms(min(1, payload.size), weight, True, self.checksum(piece))
         try:
-            return self.decode(piece, terms, payload if payload.size else np.zeros(1, np.uint8))
+            half = self.decode(piece, terms, payload if payload.size else np.zeros(1, np.uint8))
         except ProtocolError:
             return None
+        assert isinstance(half.vector, SparseVector)
+        left = _share_left(changes, half.vector)
+        return half._replace(terms=msgspec.structs.replace(terms, left=left))
 
     def _approach(self, changes: Changes, before: float) -> tuple[Changes, float | None]:
         """Return what to send while z approaches the model, and the new `Piece.distance`."""
@@ -174,18 +189,20 @@ class EdgeModel:
             changes = _in_thirds(changes.values, largest)
         return changes, distance
 
-    def _compress(self, changes: Changes, bits: int) -> tuple[m.Layers | int, Array, Vector]:
+    def _compress(self, changes: Changes, bits: int) -> tuple[m.Layers | int, Array, Vector, float]:
+        """Return the layers, payload and vector of a half, and the share that it leaves out."""
         if self.has_dense_code:
             encoded = dense.encode_if_suited(changes, bits, RESOLUTION, self._context.run_loop)
             if encoded is not None:
-                vector, _ = encoded
-                return vector.bits, vector.payload, vector
+                vector, error = encoded
+                left = min(1.0, error / changes.norm) ** 2 if changes.norm else 0.0
+                return vector.bits, vector.payload, vector, left
         limit = largest_frame(self._slots.chunk, self._slots.array.dtype)
         share = sparse.density_for_bits(bits)
         largest = sparse.encode_within(changes.values, share, RESOLUTION, limit)
         if largest is None:
-            return 0, np.zeros(1, np.uint8), _no_change()
-        return largest.layers, largest.payload, largest.vector
+            return 0, np.zeros(1, np.uint8), _no_change(), 0.0
+        return largest.layers, largest.payload, largest.vector, _share_left(changes, largest.vector)
 
     def decode(self, piece: int, terms: m.Terms, payload: Array) -> Half:
         """Decode a half of an exchange. Raises ProtocolError if it is malformed."""
@@ -286,6 +303,13 @@ def _in_thirds(values: Array, largest: Array) -> Changes:
     """
     scales = np.repeat(np.maximum(2 / 3 * largest, RESOLUTION), m.GROUP)[: values.size]
     return Changes.of(np.clip(np.rint(values / scales), -1, 1) * scales)
+
+
+def _share_left(changes: Changes, sent: SparseVector) -> float:
+    """Return the share of the squared norm of `changes` that `sent` does not carry."""
+    values = sent.integers * RESOLUTION
+    carried = float(values @ (2 * changes.values[sent.positions] - values))
+    return min(1.0, max(0.0, 1 - carried / changes.norm**2)) if changes.norm else 0.0
 
 
 def _sample(vector: Vector, size: int, stride: int) -> Array:

@@ -28,6 +28,7 @@ from decent.worker.continuous.dense import DenseVector, payload_bytes
 from decent.worker.flow import ChunkStream, SendWindow
 from decent.worker.gossip.edge import EdgeModel, Half, Vector
 from decent.worker.pairs.mixing import ChunkMixer
+from decent.worker.peers.events import MERGING
 from decent.worker.peers.peer import Peer, Peers
 from decent.worker.progress import ProgressTracker
 from decent.worker.slots import Array
@@ -36,6 +37,12 @@ from decent.worker.wire import messages as m
 
 MOST_OPEN = 2
 """exchanges of one piece that a worker may have open. More would overshoot"""
+KEPT_S = 600.0
+"""for how long the z of a lost peer is kept, because a new one costs five to ten exchanges"""
+USUAL_EDGES = 4
+"""of a worker in the default graph"""
+LEAD = 1e30
+"""the factor of a worker's weight in an exchange with a model that is behind"""
 
 
 @dataclass
@@ -81,6 +88,9 @@ class EdgeGossip:
         self.peers = peers
         self.slots = mixing.slots
         self.edges: dict[int, Edge] = {}
+        self.kept: dict[int, tuple[Edge, float]] = {}
+        """the edges to lost peers, the oldest first, each with the time at which it is freed"""
+        self._room = max(USUAL_EDGES, len(peers)) + 1  # for edges, of which kept ones go first
         self._turns: list[Edge] = []  # the edge that has waited longest is first
         self._generations: dict[int, int] = {}  # the last one of each dropped edge
         for peer in peers.values():
@@ -99,16 +109,37 @@ class EdgeGossip:
         return edge
 
     def add_edge(self, peer: Peer) -> None:
-        """Begin an edge to `peer`, whose z has yet to reach the two models."""
-        self._new_edge(peer).model.generation = self._generations.pop(peer.id, 0)
+        """Go on with the edge to `peer` if it was kept. A new z has yet to reach the models."""
+        generation = self._generations.pop(peer.id, 0)
+        if peer.id in self.kept:
+            edge, _ = self.kept.pop(peer.id)
+            edge.model.on_break()
+            self.edges[peer.id] = edge
+            self._turns.append(edge)
+            return
+        self._free_kept_edges(self._room - 1)
+        self._new_edge(peer).model.generation = generation
         self.repair(peer.id)
 
-    def drop_edge(self, peer: int) -> None:
-        """Free the z of the edge to `peer`."""
+    def drop_edge(self, peer: int, may_return: bool = False) -> None:
+        """Free the z of the edge to `peer`, or keep it for a while if that peer `may_return`."""
         edge = self.edges.pop(peer)
         self._turns = [each for each in self._turns if each is not edge]
         self._generations[peer] = edge.model.generation
         self.context.stats.abandoned += bool(edge.stream.in_flight)
+        if may_return and any(piece.distances for piece in edge.model.pieces):
+            self.kept[peer] = edge, self.context.now_s + KEPT_S
+
+    def _free_kept_edges(self, room: int) -> None:
+        """Free the kept edges that are too old, or beyond the `room` for all edges."""
+        for peer, (_, until_s) in list(self.kept.items()):
+            if until_s < self.context.now_s or len(self.edges) + len(self.kept) > room:
+                del self.kept[peer]
+
+    def is_mixing(self) -> bool:
+        """Return whether exchanges with some living peer change the models."""
+        edges = self.edges.values()
+        return any(each.peer.state != "dead" and each.model.is_settled for each in edges)
 
     def _new_stream(self, peer: Peer) -> ChunkStream:
         return ChunkStream(self.context, peer.round_trip, SendWindow(size=1.0, least=1), to=peer.id)
@@ -198,6 +229,7 @@ class EdgeGossip:
         """Send the halves that are due, and repeat those without an answer."""
         context = self.context
         context.send_waiting_payloads()
+        self._free_kept_edges(self._room)
         for edge in self.edges.values():
             if edge.stream.in_flight and edge.peer.state != "dead":
                 for piece in edge.stream.overdue_chunks():
@@ -294,7 +326,11 @@ class EdgeGossip:
         context = self.context
         model = edge.model
         context.before_use(model.z.chunks[piece][0], True)
-        half = model.encode(piece, self._weight())
+        weight = 0.0 if context.staleness.is_behind else self._weight()
+        if context.is_peer_behind(edge.peer.id):
+            half = model.encode(piece, min(1e200, LEAD * weight), may_mix=weight > 0)
+        else:
+            half = model.encode(piece, weight)
         if half is None:
             context.fail_diverged()
             return False
@@ -362,6 +398,8 @@ class EdgeGossip:
             if message.asks and message.seq == state.number - 1:
                 self._send(edge, piece, message.seq, asks=False)
             return
+        if refusal == MERGING:  # the peer has returned, and cannot merge with an open exchange
+            self.repair(edge.peer.id)
         if refusal or (message.seq == state.number + 1 and state.sent is not None):
             return  # the peer will repeat it
         if state.sent is None and self._must_postpone(edge, piece):
@@ -422,6 +460,13 @@ class EdgeGossip:
         if not (ours.terms.mixes and theirs.terms.mixes):
             return
         size = model.z.size(piece)
+        if (
+            context.staleness.lag
+            and theirs.terms.weight
+            and not context.is_peer_behind(edge.peer.id)
+        ):
+            share = theirs.terms.weight / (ours.terms.weight + theirs.terms.weight)
+            context.staleness.on_taken(model.z.chunks[piece], share * (1 - theirs.terms.left))
         if context.history:
             context.history.on_mixed(
                 edge.peer.id, piece, model.squared_distance(piece, ours, theirs)
@@ -479,6 +524,7 @@ class EdgeGossip:
     def forget(self, peer: int) -> None:
         """Begin a new generation with a `peer` that has restarted."""
         self._generations.pop(peer, None)
+        self.kept.pop(peer, None)
         if edge := self.edges.get(peer):
             self.context.stats.abandoned += bool(edge.stream.in_flight)
             self._begin_generation(edge, 1)

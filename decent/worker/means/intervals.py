@@ -39,7 +39,6 @@ from decent.worker.means.changes import ModelChangeMonitor
 from decent.worker.means.encoding import Encoding
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.means.reductions import FIRST_MEAN, AllReduceRounds
-from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array, Slots, copy_in_slices
 from decent.worker.wire import messages as m
 
@@ -184,8 +183,9 @@ class PeriodicAveraging(AllReduceRounds):
         is_next = number == self.begun < self._called
         return is_next and len(self._open) < self._ahead and not self.over
 
-    def _is_absent(self, peer: Peer) -> bool:
-        return peer.state == "dead" or (peer.state == "silent" and self.context.limits.skips_silent)
+    def _absent_workers(self) -> set[int]:
+        silent = ("silent",) if self.context.limits.skips_silent else ()
+        return super()._absent_workers() | self._workers_in_state("dead", *silent)
 
     def _chunks_of_part(self, number: int) -> range:
         """Return the chunks of the model that all-reduce `number` averages."""
@@ -218,6 +218,8 @@ class PeriodicAveraging(AllReduceRounds):
         share = 1.0
         if self.changes is not None:
             report, share = self.changes.report_on_part(number % self.parts)
+            if self.context.staleness.is_behind:  # however many means it has had
+                report = msgspec.structs.replace(report, means=None)
         round = FIRST_MEAN + number
         self.begun = number + 1
         self._returned = False
@@ -321,14 +323,13 @@ class PeriodicAveraging(AllReduceRounds):
             self._begin_next_all_reduce()
             return
         for chunk, where in self._chunk_slices(number):
-            if self._apply_to_chunk(chunk, ours[where], mean[where], reduction.verdict) is None:
+            if self._apply_to_chunk(chunk, ours[where], mean[where], reduction) is None:
                 self.context.fail_diverged()
                 return
         among = reduction.among
-        dead = {peer.id for peer in self.peers.values() if peer.state == "dead"}
-        if self.peers.members is not None:
-            dead |= self.peers.members.absent
-        has_all_living = len(dead.union(among)) == self.topology.n
+        if any(k in self.peers and not self.context.is_peer_behind(k) for k in among):
+            self.context.staleness.on_taken(self._chunks_of_part(number), 1.0)
+        has_all_living = len(super()._absent_workers().union(among)) == self.topology.n
         if self.changes is not None and reduction.report is not None:
             means, part = divmod(number, self.parts)
             self.changes.on_mean(part, means + 1, mean, reduction.report, reduction.verdict)
@@ -359,17 +360,19 @@ class PeriodicAveraging(AllReduceRounds):
         self._begin_next_all_reduce()
 
     def _apply_to_chunk(
-        self, chunk: int, ours: Array, mean: Array, verdict: m.Verdict
+        self, chunk: int, ours: Array, mean: Array, reduction: TreeAllReduce
     ) -> float | None:
         """Apply one chunk's mean. Return its squared distance to `ours`, or None if not finite."""
         me = self.context.me
         time = self.context.time
         slots = self.slots
+        verdict = reduction.verdict
         kept = slots.array[0, slots.slice_of(chunk)].copy() if me in verdict.held else None
         if not slots.system.at_means:
             moved = slots.add(chunk, time, mean - ours, 2 * slots.system.mix)
         else:
-            if verdict.plain or me in verdict.outdated:  # the outer steps begin again at the mean
+            if verdict.plain or me in verdict.outdated or reduction.is_behind:
+                # The outer steps begin again at the mean.
                 slots.overwrite(chunk, time, ANCHOR, mean)
                 slots.overwrite(chunk, time, MOMENTUM, np.zeros_like(mean))
             moved = slots.apply_outer_step(chunk, time, ours, mean)

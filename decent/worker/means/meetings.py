@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 from decent.worker.means.encoding import Encoding
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.means.reductions import AllReduceRounds
-from decent.worker.peers.peer import Peer
 from decent.worker.progress import ProgressTracker
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
@@ -79,10 +78,8 @@ class Meetings(AllReduceRounds):
 
     def _absent_workers(self) -> set[int]:
         members = self.peers.members
-        return super()._absent_workers() | (members.joining if members else set())
-
-    def _is_absent(self, peer: Peer) -> bool:
-        return peer.state in ("dead", "expected")
+        absent = super()._absent_workers() | self._workers_in_state("expected")
+        return absent | (members.joining if members else set())
 
     def poll(self, exchanging: bool = False) -> None:
         """Join the meetings that are due, and send their messages unless exchanges are open."""

@@ -1,17 +1,22 @@
 """The final merge, and the means of other vectors that follow it. They wait for the means during
-the run, of which there are two kinds: `PeriodicAveraging` and `ContinuousMeans`."""
+the run, of which there are two kinds: `PeriodicAveraging` and `ContinuousMeans`.
+
+A worker that was left out may return. The merge takes it back in a new *revision*, in which the
+set of dead workers begins again. That happens at once if no chunk is finished, or if two groups
+have left out each other. Otherwise the worker waits until all others have the result, and gets it
+from them. So no return costs what was finished.
+"""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 from decent.worker.means.meetings import Meetings
-from decent.worker.means.missed_peers import ANSWER, QUESTION, MissedPeers
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.means.reductions import AllReduceRounds
-from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 
@@ -76,61 +81,133 @@ class FinalAllReduces(AllReduceRounds):
     """is called once for the final merge, when all other averaging has finished"""
     spare: Array | None = None
     """memory of the model's size that the driver lends to a meeting or to the final merge"""
-
-    def __post_init__(self) -> None:
-        self._missed = MissedPeers(self.context, self.topology, self.peers)
+    searches_until_s: float = -math.inf
+    """the merge waits so long for dead members that are being looked for"""
+    _revision: int = 0
+    _has_rival: bool = False  # a group that has left out this one, and that this one has left out
+    _finished: set[int] = field(default_factory=set)  # workers that have closed without this one
 
     def join(self, round: int, vector: Array, weight: float) -> TreeAllReduce:
         """Contribute `vector` with `weight` to the final model merge or a later all-reduce."""
-        if not self and self.context.limits.asks_about_missed and self.peers.members is None:
-            self._missed.begin()
         return self.begin(round, vector, weight)
 
+    def _prepare(self, reduction: TreeAllReduce) -> None:
+        reduction.revision = self._revision
+        reduction.is_of_models = reduction.round == 0
+        reduction.may_close = lambda: not self._returned_to(reduction)
+
+    # workers that are lost, and return
+
     def _absent_workers(self) -> set[int]:
-        absent = super()._absent_workers()
-        if self.peers.members is not None:  # one that has come since the merge has no part in these
-            absent.update(*(each.dead for each in self.values()))
-        return absent
+        if not self:
+            return self._unavailable_workers() | self._joining_workers()
+        return self._unavailable_workers().union(*(each.dead for each in self.values()))
 
-    def _is_absent(self, peer: Peer) -> bool:
-        return super()._is_absent(peer) and peer.id not in self._missed.undecided
+    def _unavailable_workers(self) -> set[int]:
+        """Return the workers that no revision can take back now."""
+        too_late = (each.dead for each in self.values() if each.closed)
+        return super()._absent_workers().union(self._finished, *too_late)
 
-    def _resolve_suspected_peers(self) -> None:
-        """Keep suspected-dead neighbours that answer again, and exclude those confirmed as lost."""
-        missed = self._missed
-        missed.undecided -= {peer.id for peer in self.peers.values() if peer.state != "dead"}
-        super().exclude(missed.peers_to_exclude())
-        missed.ask()
+    def _joining_workers(self) -> set[int]:
+        joining = {*filter(self.context.staleness.lacks_model, self.peers)}
+        return joining | self.peers.members.joining if self.peers.members else joining
+
+    def _returned_to(self, reduction: TreeAllReduce) -> set[int]:
+        """Return the workers that `reduction` has left out, and could take back."""
+        if reduction.closed or not reduction.dead:
+            return set()
+        return {*filter(self.peers.is_there, {*reduction.dead} - self._unavailable_workers())}
+
+    def _take_back_returned(self) -> None:
+        """Begin a revision if workers have returned, and that is due."""
+        for reduction in self.values():
+            returned = self._returned_to(reduction)
+            if reduction.result is not None:
+                is_due = reduction.parent is None and reduction.is_done_below
+            else:
+                is_behind = self.context.is_peer_behind
+                returned = {k for k in returned & self.peers.keys() if not is_behind(k)}
+                is_worse = self._has_rival or self.context.staleness.is_behind
+                is_due = is_worse or not reduction.has_means
+            if returned and is_due:
+                self.context.trace("fault", what="merging again with", back=sorted(returned))
+                self._revise(self._revision + 1)
+                return
+
+    def _revise(self, revision: int) -> None:
+        self._revision = min(revision, 2**52)
+        self._has_rival = False
+        dead = self._unavailable_workers()
+        if 0 in self and self[0].result is None:
+            dead |= self._joining_workers()
+        for reduction in self.values():
+            if not reduction.closed:
+                reduction.revise(self._revision, dead - {self.context.me})
+                self._watch_tree(reduction)
 
     def _on_excluded(self, reduction: TreeAllReduce, workers: set[int]) -> None:
-        """Log a fault when the final merge has to restart without `workers`.
-
-        Nothing is logged if they were dead before the merge, or its result has them.
-        """
-        if workers - self._missed.undecided and reduction.result is None:
+        """Log a fault when the final merge has to restart, unless its result has these workers."""
+        if reduction.result is None:
             members = self.peers.members
             dead = {*reduction.dead} & {*(members.others if members else reduction.dead)}
             self.context.trace("fault", what="merging without", dead=sorted(dead))
-        self._missed.undecided -= workers
 
     def receive(self, message: m.ReduceMessage, payload: Array | None) -> None:
-        if message.round in (QUESTION, ANSWER):
-            self._missed.receive(message)
-        else:
+        if message.revision > self._revision:
+            self._revise(message.revision)
+        reduction = self.get(message.round)
+        is_left_out = self.context.me in message.dead
+        if isinstance(message, m.Close) and is_left_out:
+            self._on_closed_without_us(message)
+        elif reduction is None or reduction.is_same_attempt(message):
             super().receive(message, payload)
+        elif isinstance(message, m.Close):
+            if reduction.result is not None and message.src not in reduction.dead:
+                reduction.close()
+        elif reduction.closed or message.revision < reduction.revision:
+            reduction.tell_dead(message.src)
+        elif not is_left_out:
+            super().receive(message, payload)
+        elif message.src in reduction.dead:
+            self._has_rival = True
+        else:
+            reduction.stop_sending()
+
+    def _on_closed_without_us(self, close: m.Close) -> None:
+        """Go on without the workers that have closed, unless no group is left to go on with."""
+        if 0 in self and close.src in self[0].dead:
+            self._finished.add(close.src)
+            return
+        self._finished |= {*range(self.topology.n)} - {*close.dead}
+        others = {*close.dead} - self._unavailable_workers() - {self.context.me}
+        is_alone = not any(map(self.peers.is_there, others))
+        has_result = close.round in self and self[close.round].result is not None
+        if (is_alone or self.context.staleness.is_behind) and not has_result:
+            if self or self.returned:
+                self._fail_excluded()
+            else:  # which waits, so that the script can end its training
+                self._early[close.src, close.round] = close
+        super().exclude(self._finished)
+
+    def _check_result(self, reduction: TreeAllReduce) -> None:
+        super()._check_result(reduction)
+        if reduction.round == 0 and reduction.result is not None and reduction.dead:
+            self.context.stats.unreached = self.peers.unreached(reduction.dead)
+        elif reduction.round == 0:
+            self.context.stats.unreached = []
+
+    # time
 
     def poll(self, exchanging: bool = False) -> None:
         """Send the due messages of the averaging rounds and of the final merge.
 
-        The merge waits while an exchange, a round or a meeting is open, or a neighbour is
-        suspected dead.
+        The merge waits while an exchange, a round or a meeting is open.
         """
         self.means.poll()
         self.meetings.poll(exchanging or self.means.open)
         self._use_spare()
-        if self._missed.undecided:
-            self._resolve_suspected_peers()
-        if not self or exchanging or self._is_averaging or self._missed.undecided:
+        is_searching = self.context.now_s < self.searches_until_s
+        if not self or exchanging or self._is_averaging or is_searching:
             return
         if 0 in self and not self[0].polled:
             self.prepare(self[0])
@@ -176,14 +253,15 @@ class FinalAllReduces(AllReduceRounds):
     def next_s(self, exchanging: bool = False) -> float:
         """Return the time at which `poll` has to be called next."""
         next_s = min(self.means.next_s(), self.meetings.next_s(exchanging or self.means.open))
-        if self._missed.undecided:
-            return min(next_s, self._missed.next_s())
+        if self.context.now_s < self.searches_until_s:
+            return min(next_s, self.searches_until_s)
         return next_s if exchanging or self._is_averaging else min(next_s, super().next_s())
 
     def send_heartbeats(self) -> None:
         self._forget_old_tree_neighbours(
             [*self.values(), *self.means.trees(), *self.meetings.values()]
         )
+        self._take_back_returned()
         self.means.send_heartbeats()
         self.meetings.send_heartbeats()
         if not self._is_averaging:
@@ -203,10 +281,12 @@ class FinalAllReduces(AllReduceRounds):
     def exclude(self, dead: set[int]) -> None:
         self.means.exclude(dead)
         self.meetings.exclude(dead)
-        super().exclude(dead)
+        for reduction in self.values():
+            if not reduction.closed:
+                self._exclude(reduction, dead)
 
     def tell_excluded(self, peer: int) -> None:
         """If a merge has begun without `peer`, tell it so."""
         for reduction in self.values():
             if peer in reduction.dead:
-                self._send_dead_workers(peer, reduction)
+                reduction.tell_dead(peer)

@@ -17,15 +17,19 @@ Chunks go up and down at the same time, and each is acknowledged by `Taken`. Mes
 chunk are repeated until they have an effect. Within one tree, every answer is a constant, so
 repeats are harmless.
 
-A worker that learns about another death starts again, on the tree without the dead worker. Sets of
-dead workers only grow, and every message has its sender's, so all workers end on the same tree.
-They also end with the same result if a worker dies while the result is sent. A worker that has the
-whole result keeps it, contributes nothing to later trees, and says so (`Held`). The other workers
-of such a tree ask for this result (`Fetch`) and forward it.
+A worker that learns about another death starts again, on the tree without the dead worker. Within
+one *revision* (see `merges`), sets of dead workers only grow, and every message has its sender's,
+so all workers end on the same tree. A merge keeps the first chunks that all survivors have
+finished, and sends its chunks in order so that few others are under way.
+
+Workers also end with the same result if one dies while it is sent. A worker that has the whole
+result keeps it, contributes nothing to later trees, and says so (`Held`). The other workers of such
+a tree ask for this result (`Fetch`) and forward it.
 """
 
 from __future__ import annotations
 
+from bisect import insort
 from collections import deque
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
@@ -33,13 +37,13 @@ from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
 import numpy as np
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from decent.topology import Topology
 from decent.topology.healing import HealingGraph
 from decent.worker.context import Context, Limits
-from decent.worker.flow import ChunkStream
+from decent.worker.flow import MIN_WINDOW, ChunkStream
 from decent.worker.means import screening
 from decent.worker.means.encoding import Encoding
 from decent.worker.slots import Array
@@ -47,6 +51,10 @@ from decent.worker.wire import messages as m
 
 FIRST_MEAN = 1 << 40
 """the round of the first mean during the run (see `intervals`); the final merge is round 0"""
+QUEUED_S = 1.0
+"""If chunks to all peers take longer, they queue on the uplink, and the peers share one window."""
+STALE_WEIGHT = 1e-15
+"""the factor of a model that is behind, in a merge. With 0, its chunks could not be rounded"""
 
 Graph = Topology | HealingGraph
 Tree = dict[int, int | None]
@@ -181,12 +189,24 @@ class TreeAllReduce:
     """in the final merge: the instrument's sums of what rounding has added to `vector`"""
     _result_dead: tuple[int, ...] = ()  # the dead workers of the tree that the means belong to
     slow_edges: Callable[[], Iterable[m.Pair]] = tuple  # of this worker
+    is_of_models: bool = True  # and not, say, of their losses
+    is_behind: bool = False  # this worker's model, when the contributions were fixed
+    revision: int = 0
+    may_close: Callable[[], bool] = lambda: True
+    in_kept_chunks: set[int] = field(default_factory=set)
+    """the lost workers that some chunks of the result have"""
 
     def __post_init__(self) -> None:
         self.me = self.context.me
         self.limits = self.context.limits
         self.chunks = -(-self.vector.size // self.limits.chunk)
         self._memory: Array | None = None
+        self._have: set[int] = set()  # chunks whose mean is known
+        self._kept = 0  # the first chunks, whose means are from an earlier tree
+        self._encoded: dict[int, Array] = {}  # chunk → its bytes, if its values were encoded
+        self._agreed = 0  # once begun: the checksum of the reference that all workers have, or 0
+        self._floor = 0
+        self._fetched_of: tuple[int, ...] | None = None  # the dead workers of a held result
         self._use_tree(self.dead)
 
     @property
@@ -198,12 +218,18 @@ class TreeAllReduce:
 
     def _use_tree(self, dead: tuple[int, ...]) -> None:
         """Restart the all-reduce on spanning trees without the workers `dead`."""
+        while self._kept in self._have and self.round < FIRST_MEAN:
+            self._kept += 1
+        if self._kept and self.result is None:
+            self.in_kept_chunks |= {*dead} - {*self.dead}
+        if self._agreed:  # which the workers of the next tree may not all have
+            self._encoded.clear()
         self.dead = dead
         self._places = self._find_places(slow=())
         self.parent, self.children = self._places[0]
         self._slow: tuple[m.Pair, ...] = ()  # the edges that `_places` avoid
         self._begun = False
-        self._agreed = 0  # once begun: the checksum of the reference that all workers have, or 0
+        self._agreed = 0
         self._ready: dict[int, m.Ready] = {}  # by child
         self._done: set[int] = set()  # children
         self._from_earlier_tree = self.result is not None
@@ -230,22 +256,35 @@ class TreeAllReduce:
         """for each tree: the weights of the subtrees below this worker"""
         self._missing: dict[int, set[int]] = {}  # chunk → children whose means have not arrived
         self._averaged: set[int] = set()  # chunks with the mean of this subtree
-        self._encoded: dict[int, Array] = {}  # chunk → its bytes, if its values were encoded
-        self._have: set[int] = set()  # chunks whose mean is known
-        if self._from_earlier_tree:
-            self._have.update(range(self.chunks))
+        self._keep_chunks(self.chunks if self._from_earlier_tree else self._kept)
         self._streams: dict[int, ChunkStream] = {}
         self._fetching: set[int] = set()  # peers that get the whole result from this worker
         self._repeat_at_s = -np.inf
 
+    def _keep_chunks(self, count: int) -> None:
+        """Forget all means but the first `count`."""
+        self._kept = count
+        self._have = {*range(count)}
+        self._encoded = {k: each for k, each in self._encoded.items() if k < count}
+
     @property
     def weight(self) -> float:
         """The weight of this worker in the mean."""
-        return 0.0 if self.verdict.leaves_out(self.me) else self.offered
+        if self.verdict.leaves_out(self.me) or (self.among and self.me not in self.among):
+            return 0.0
+        if self.is_behind:
+            return STALE_WEIGHT * self.offered if self.round < FIRST_MEAN else 0.0
+        return self.offered
 
     @property
-    def _outlier_verdict_to_send(self) -> m.Verdict | UnsetType:
-        return UNSET if self.verdict == m.Verdict() else self.verdict
+    def has_means(self) -> bool:
+        """Whether some chunks are finished."""
+        return bool(self._have)
+
+    @property
+    def is_done_below(self) -> bool:
+        """Whether this worker and its subtree have the result."""
+        return len(self._have) == self.chunks and len(self._done) == len(self.children)
 
     @property
     def _expected_result(self) -> tuple[tuple[int, ...], bool]:
@@ -314,6 +353,21 @@ class TreeAllReduce:
         self._use_tree(tuple(sorted(excluded)))
         return True
 
+    def revise(self, revision: int, dead: Iterable[int]) -> None:
+        """Begin again with all workers but the `dead`. Only a complete result is kept."""
+        self.revision = revision
+        if self.result is None:
+            self._keep_chunks(0)
+        self._use_tree(tuple(sorted(dead)))
+
+    def is_same_attempt(self, message: m.ReduceMessage) -> bool:
+        return (message.revision, message.dead) == (self.revision, self.dead)
+
+    def stop_sending(self) -> None:
+        """Wait for a revision, because the others go on without this worker."""
+        if self._begun:
+            self._use_tree(self.dead)
+
     def uses(self, memory: Array) -> bool:
         """Return whether the sums and means are kept in `memory`."""
         return self._memory is memory
@@ -358,14 +412,34 @@ class TreeAllReduce:
         if self.closed:  # by the root, just now
             return
         for peer, stream in self._streams.items():
-            for chunk in stream.chunks_to_send():
+            for chunk in stream.overdue_chunks() if self._is_in_order else stream.chunks_to_send():
                 self._send_chunk(peer, chunk)
+        while self._is_in_order and (peers := self._peers_with_room()):
+            peer = min(peers, key=lambda each: self._streams[each].queue[0])
+            chunk = self._streams[peer].queue.popleft()
+            self._streams[peer].on_sent(chunk)
+            self._send_chunk(peer, chunk)
+
+    @property
+    def _is_in_order(self) -> bool:
+        return self.limits.merges_in_order and self.round < FIRST_MEAN
+
+    def _peers_with_room(self) -> list[int]:
+        """Return the peers to which a further chunk may be sent now."""
+        streams = self._streams.values()
+        chunk_s = min((each.round_trip.chunk_s for each in streams), default=0.0)
+        is_queued = self._is_in_order and chunk_s > QUEUED_S
+        if is_queued and sum(len(each.in_flight) for each in streams) >= MIN_WINDOW:
+            return []
+        return [peer for peer, stream in self._streams.items() if stream.open]
 
     def next_s(self) -> float:
         """Return the time at which `poll` has to be called next."""
         if self.closed:
             return np.inf
-        return min([self._repeat_at_s, *(stream.next_s() for stream in self._streams.values())])
+        if self._peers_with_room():
+            return -np.inf
+        return min([self._repeat_at_s, *(each.retry_at_s() for each in self._streams.values())])
 
     def send_heartbeats(self) -> None:
         """Send heartbeats along the tree, whose edges may be missing in the topology."""
@@ -379,14 +453,14 @@ class TreeAllReduce:
             for peer in self.peers():
                 self._send(peer, m.Held, of=self._result_dead)
         elif self._source is not None:
-            self._send(self._source, m.Fetch)
+            self._send(self._source, m.Fetch, kept=self._kept)
         elif not self._begun and len(self._ready) == len(self.children):
             self._on_subtree_ready()
-        if len(self._have) == self.chunks and len(self._done) == len(self.children):
-            if self.parent is None:
-                self._close()
-            else:
+        if self.is_done_below:
+            if self.parent is not None:
                 self._send(self.parent, m.Done)
+            elif self.may_close():
+                self.close()
 
     def _on_subtree_ready(self) -> None:
         """Tell the parent that this subtree is ready. At the root, exclude outliers and begin."""
@@ -399,24 +473,36 @@ class TreeAllReduce:
         slow = tuple(
             sorted({*below, *self.slow_edges(), *self.encoding.slow_edges()})[: m.MAX_REPORTS]
         )
+        floor = self.context.staleness.floor(self.context.now_s)
+        terms = {
+            "reference": reference,
+            "floor": max([floor, *(each.floor for each in self._ready.values())]),
+            "kept": min([self._kept, *(each.kept for each in self._ready.values())]),
+        }
         if self.parent is not None:
             sent = screening.largest_change_reports(reports) or UNSET
-            self._send(self.parent, m.Ready, reference=reference, reports=sent, slow=slow or UNSET)
+            self._send(self.parent, m.Ready, reports=sent, slow=slow or UNSET, **terms)
             return
         if self.round == 0:
             verdict = screening.find_excluded_from_merge(reports)
         else:
             verdict = screening.find_excluded_from_mean(reports)
-        self._freeze_contribution(reference, replace(verdict, slow=slow))
+        self._freeze_contribution(replace(verdict, slow=slow), **terms)
+
+    @property
+    def _terms(self) -> dict[str, Any]:
+        """The fields with which a message tells what the root has decided."""
+        verdict = UNSET if self.verdict == m.Verdict() else self.verdict
+        kept = self._kept
+        return {"reference": self._agreed, "floor": self._floor, "kept": kept, "verdict": verdict}
+
+    def _begin_with(self, message: m.WithVerdict) -> None:
+        verdict = message.verdict or m.Verdict()
+        self._freeze_contribution(verdict, message.reference, message.floor, message.kept)
 
     def _send_chunk(self, peer: int, chunk: int) -> None:
         """Send `peer` a chunk's final average, or its partial average on the way up the tree."""
-        fields: dict[str, Any] = {
-            "chunk": chunk,
-            "asked_s": self.context.now_s,
-            "reference": self._agreed,
-            "verdict": self._outlier_verdict_to_send,
-        }
+        fields = {"chunk": chunk, "asked_s": self.context.now_s, **self._terms}
         if peer in self._receivers(chunk):
             payload = self._encode_chunk(peer, chunk)
             self._send(peer, m.Result, payload, of=self._result_dead, weight=self.total, **fields)
@@ -439,7 +525,7 @@ class TreeAllReduce:
             self._avoid_edges(message.verdict.slow)
         if isinstance(message, m.Close):
             if self.result is not None:  # otherwise it cannot be true that all workers have it
-                self._close()
+                self.close()
         elif self.closed:
             self._send(message.src, m.Close)
         elif self._from_earlier_tree and isinstance(message, m.Ready | m.Begin | m.Partial):
@@ -469,21 +555,23 @@ class TreeAllReduce:
             case m.Ready():
                 self._ready[message.src] = message
                 if self._begun:
-                    verdict = self._outlier_verdict_to_send
-                    self._send(message.src, m.Begin, reference=self._agreed, verdict=verdict)
+                    self._send(message.src, m.Begin, **self._terms)
                 return not self._begun
             case m.Begin() if message.src == self.parent and not self._begun:
-                self._freeze_contribution(message.reference, message.verdict or m.Verdict())
+                self._begin_with(message)
                 return self.result is not None
             case m.Partial() | m.Result():
                 return self._on_chunk(message, payload)
             case m.Taken():
                 self._streams[message.src].on_reply(message.chunk, message.asked_s)
-            case m.Held() if self.result is None and self._expected_result != (message.of, True):
+            case m.Held() if self.result is None and self._source is None:
+                if self._fetched_of not in (None, message.of):  # two groups have each a result
+                    self._keep_chunks(0)
+                self._fetched_of = message.of
                 self._expect_result(message.of, message.src)
             case m.Fetch() if self._from_earlier_tree and message.src not in self._fetching:
                 self._fetching.add(message.src)
-                self._stream_to(message.src).queue.extend(range(self.chunks))
+                self._stream_to(message.src).queue.extend(range(message.kept, self.chunks))
             case m.Done():
                 self._done.add(message.src)
                 return True
@@ -503,7 +591,9 @@ class TreeAllReduce:
         self._send(message.src, m.Taken, chunk=chunk, asked_s=message.asked_s)
         if isinstance(message, m.Partial):
             if not self._begun:  # the sender has heard of it before this worker
-                self._freeze_contribution(message.reference, message.verdict or m.Verdict())
+                self._begin_with(message)
+            if chunk < self._kept:
+                return False
             missing = self._start_sum(chunk)
             if message.src in missing:
                 missing.discard(message.src)
@@ -528,7 +618,9 @@ class TreeAllReduce:
 
     # sums and means
 
-    def _freeze_contribution(self, reference: int, verdict: m.Verdict) -> None:
+    def _freeze_contribution(
+        self, verdict: m.Verdict, reference: int, floor: int, kept: int
+    ) -> None:
         """Freeze this worker's input and start to sum, because all workers are ready.
 
         `reference` is the checksum of an earlier mean that all of them have, or 0.
@@ -541,15 +633,21 @@ class TreeAllReduce:
         self.verdict = verdict
         self._agreed = reference if reference == self.encoding.checksum else 0
         self.rounded = None
+        self._floor = floor
+        staleness = self.context.staleness
+        self.is_behind = self.is_of_models and (staleness.is_behind or staleness.reached < floor)
+        self._keep_chunks(min(kept, self._kept))
+        if not self._kept:
+            self.in_kept_chunks.clear()
         for child in self.children:
-            self._send(child, m.Begin, reference=reference, verdict=self._outlier_verdict_to_send)
+            self._send(child, m.Begin, **self._terms | {"reference": reference})
         if self._agreed and self.encoding.is_result:
             self._memory = self.vector
             self.total = 1.0
             self._have.update(range(self.chunks))
             self._on_complete()
             return
-        for chunk in range(self.chunks):
+        for chunk in range(self._kept, self.chunks):
             if not self._place_in_tree(chunk).children:
                 self._on_chunk_summed(chunk)
 
@@ -566,7 +664,7 @@ class TreeAllReduce:
         """Send a chunk's finished partial average to the parent, or broadcast it from the root."""
         parent = self._place_in_tree(chunk).parent
         if parent is not None:
-            self._stream_to(parent).queue.append(chunk)
+            self._enqueue(parent, chunk)
             return
         self.total = self._sum_to_mean(chunk)
         self._on_chunk_averaged(chunk)
@@ -617,7 +715,7 @@ class TreeAllReduce:
         """Forward the mean of a chunk, and complete the result after the last one."""
         self._have.add(chunk)
         for receiver in self._receivers(chunk):
-            self._stream_to(receiver).queue.append(chunk)
+            self._enqueue(receiver, chunk)
         if len(self._have) == self.chunks:
             self._on_complete()
 
@@ -628,11 +726,19 @@ class TreeAllReduce:
         self.among = tuple(sorted({*range(self.topology.n)} - {*dead}))
         self._from_earlier_tree = existed or dead != self.dead
 
-    def _close(self) -> None:
+    def close(self) -> None:
+        """Note that all workers have the result, and tell the children."""
         if not self.closed:
             self.closed = True
             for child in self.children:
                 self._send(child, m.Close)
+
+    def _enqueue(self, peer: int, chunk: int) -> None:
+        queue = self._stream_to(peer).queue
+        if self._is_in_order:
+            insort(queue, chunk)
+        else:
+            queue.append(chunk)
 
     def _stream_to(self, peer: int) -> ChunkStream:
         if peer not in self._streams:
@@ -645,4 +751,9 @@ class TreeAllReduce:
     def _send(
         self, to: int, kind: type[m.ReduceMessage], payload: Array | None = None, **fields: Any
     ) -> None:
-        self.context.send(to, kind, payload, round=self.round, dead=self.dead, **fields)
+        fields |= {"round": self.round, "dead": self.dead, "revision": self.revision}
+        self.context.send(to, kind, payload, **fields)
+
+    def tell_dead(self, worker: int) -> None:
+        """Tell a worker who is left out, and whether that is final."""
+        self._send(worker, m.Close if self.closed else m.DeadWorkers)

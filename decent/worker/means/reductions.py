@@ -94,11 +94,15 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
             slow_edges=self._slow_edges,
         )
         self[round] = reduction
+        self._prepare(reduction)
         self._watch_tree(reduction)
         for early in [each for each in self._early.values() if each.round == round]:
             del self._early[early.src, round]
             self.receive(early, None)
         return reduction
+
+    def _prepare(self, reduction: TreeAllReduce) -> None:
+        """Set further options of a new all-reduce."""
 
     def _slow_edges(self) -> Iterator[m.Pair]:
         """Yield the edges on which chunks or small messages take far longer than on another."""
@@ -113,12 +117,12 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
     def _absent_workers(self) -> set[int]:
         """Return the workers that a new all-reduce excludes."""
         members = self.peers.members
-        absent = {peer.id for peer in self.peers.values() if self._is_absent(peer)}
-        return absent if members is None else absent | members.absent
+        if members is None:
+            return {worker for worker in self.peers if self.peers.is_dead(worker)}
+        return {*members.absent}
 
-    def _is_absent(self, peer: Peer) -> bool:
-        """Return whether a new all-reduce excludes `peer`."""
-        return peer.state == "dead"
+    def _workers_in_state(self, *states: str) -> set[int]:
+        return {peer.id for peer in self.peers.values() if peer.state in states}
 
     def poll(self) -> None:
         """Send the due messages of every all-reduce, and handle those that have finished."""
@@ -161,12 +165,11 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
             self._exclude(reduction, dead)
 
     def _send_dead_workers(self, to: int, reduction: TreeAllReduce) -> None:
-        self.context.send(to, m.DeadWorkers, round=reduction.round, dead=reduction.dead)
+        fields = {"round": reduction.round, "dead": reduction.dead, "revision": reduction.revision}
+        self.context.send(to, m.DeadWorkers, **fields)
 
     def _store_early_message(self, message: m.ReduceMessage, payload: Array | None) -> None:
         """Buffer a message for an all-reduce that this worker has not started yet."""
-        if self.returned and self.context.me in message.dead:
-            self._fail_excluded()
         if payload is None and 0 <= message.src < self.topology.n:
             self._early[message.src, message.round] = message
             if len(self._early) > MAX_EARLY * self.topology.n:
@@ -206,7 +209,7 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
         for peer in reduction.peers():
             if peer not in self.peers:
                 self.tree_neighbours[peer] = Peer(
-                    peer, now_s, epoch=0, heard_s=now_s, state="alive"
+                    peer, now_s, epoch=0, heard_s=now_s, linked_s=now_s, state="alive"
                 )
 
     def _check_result(self, reduction: TreeAllReduce) -> None:
@@ -229,7 +232,8 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
                 self.context.stats.weightless.append(self.context.me)
             own = reduction.vector
             instrument = self.context.instrument
-            instrument.on_merge(own, reduction.rounded, reduction.result, reduction.weight, among)
+            givers = tuple(sorted({*among, *reduction.in_kept_chunks}))
+            instrument.on_merge(own, reduction.rounded, reduction.result, reduction.weight, givers)
             self._fail_if_merged_alone(among)
 
     def _count_outliers(self, reduction: TreeAllReduce) -> None:

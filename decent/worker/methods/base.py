@@ -17,7 +17,7 @@ from decent.worker.means.merges import FinalAllReduces, RunningMeans
 from decent.worker.means.reduction import FIRST_MEAN, TreeAllReduce
 from decent.worker.pairs.mixing import ChunkMixer
 from decent.worker.peers.departure import Departure
-from decent.worker.peers.events import EdgeExchanges
+from decent.worker.peers.events import MERGING, EdgeExchanges
 from decent.worker.peers.peer import Peer, Peers
 from decent.worker.progress import ProgressTracker
 from decent.worker.setup import RunSettings
@@ -93,6 +93,10 @@ class Method(ABC):
         """Read the parameters from peers that have some."""
 
     @abstractmethod
+    def skip_download(self) -> None:
+        """Stop reading the parameters, because only the result of the merge is still of use."""
+
+    @abstractmethod
     def start(self) -> None:
         """Begin with the present parameters, unless others are being read."""
 
@@ -145,12 +149,12 @@ class Method(ABC):
     def receive(self, peer: Peer, packet: m.Packet) -> None:
         """Handle a neighbour's message. Those of other methods are ignored."""
         if isinstance(packet.message, m.ExchangeMessage):
-            self.exchanges.receive(peer, packet, self._reason_to_decline())
+            self.exchanges.receive(peer, packet, self._reason_to_decline(peer.id))
 
-    def _reason_to_decline(self) -> str:
-        """Return why this worker takes part in no exchange now, or an empty text."""
+    def _reason_to_decline(self, peer: int) -> str:
+        """Return why this worker takes part in no exchange with `peer` now, or an empty text."""
         if self.reductions.started:
-            return "merging"
+            return MERGING
         return "joining" if self.is_joining or self.expects_restored else ""
 
     def receive_from_tree(self, message: m.ReduceMessage, payload: Array | None) -> None:
@@ -184,14 +188,14 @@ class Method(ABC):
         self.exchanges.forget(peer.id)
         self.means.exclude({peer.id})
         self.meetings.exclude({peer.id})
-        if self.reductions.started:  # what it contributed before the restart is lost
-            peer.state = "dead"
+        if self.reductions:  # what it contributed before the restart is lost
             self.reductions.exclude({peer.id})
 
     def on_silent(self, worker: int) -> None:
         self.means.on_silence(worker)
 
     def on_lost(self, worker: int) -> None:
+        self.context.staleness.forget(worker, is_lost=True)
         if worker in self.parts.peers:
             self.exchanges.abandon_all(self.parts.peers[worker], "the peer is dead")
         self.reductions.exclude({worker})

@@ -49,6 +49,9 @@ class ContinuousMethod(Method):
     def begin_download(self) -> None:
         self.means.begin_download()
 
+    def skip_download(self) -> None:
+        self.means.skip_download()
+
     def start(self) -> None:
         self.means.start()
 

@@ -19,6 +19,7 @@ class GossipMethod(WholeModels):
 
     exchanges: EdgeGossip
     _are_models_close = True
+    _has_weights = True
 
     def __init__(self, parts: WorkerParts) -> None:
         self._screen = StepScreen(parts.context, parts.mixer.slots.array[0], parts.progress)
@@ -33,6 +34,7 @@ class GossipMethod(WholeModels):
             parts.wait,
         )
         parts.wait.exchanges = gossip
+        parts.context.staleness.is_mixing = gossip.is_mixing
         self._encoding = EdgeEncoding(gossip=gossip)
         super().__init__(parts, gossip, self._encoding)
 
@@ -56,7 +58,12 @@ class GossipMethod(WholeModels):
 
     def on_edge_dropped(self, peer: Peer) -> None:
         super().on_edge_dropped(peer)
-        self.exchanges.drop_edge(peer.id)
+        self.exchanges.drop_edge(peer.id, may_return=peer.state == "dead" and not peer.gone)
+
+    def on_silent(self, worker: int) -> None:
+        super().on_silent(worker)
+        if edge := self.exchanges.edges.get(worker):
+            edge.model.on_break()
 
     def poll(self) -> None:
         progress = self.parts.progress
@@ -99,7 +106,12 @@ class GossipMethod(WholeModels):
         return relative_weight(self.parts.progress, self.context.limits.weighs_by_speed)
 
     def _is_resting(self) -> bool:
-        """Return whether this worker opens no exchange now."""
+        """Return whether this worker opens no exchange now.
+
+        A model that is behind only answers, so that it never takes the same difference twice.
+        """
+        if self.context.staleness.is_behind:
+            return True
         has_ended = self.parts.progress.ended and not self.context.is_leaving
         return has_ended or self.is_joining or self.expects_restored or self.meetings.is_open
 

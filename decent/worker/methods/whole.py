@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from decent.schedule import EVERYONE, takes_means
+from decent.schedule import EVERYONE, Never, takes_means
 from decent.worker.means.encoding import Encoding
 from decent.worker.means.intervals import PeriodicAveraging
 from decent.worker.means.meetings import MEETINGS
@@ -22,6 +22,7 @@ from decent.worker.wire import messages as m
 
 LEAST_WEIGHT = 1e-9
 """of a worker without a part of the batch, so that a mean of only such workers is defined"""
+BEHIND = "a model is behind"
 
 
 class WholeModels(Method):
@@ -29,6 +30,8 @@ class WholeModels(Method):
 
     means: PeriodicAveraging
     _are_models_close = False
+    _has_weights = False
+    """whether an exchange can give one model the weight 0"""
 
     def __init__(
         self,
@@ -57,7 +60,7 @@ class WholeModels(Method):
 
     @property
     def is_joining(self) -> bool:
-        return self.download is not None
+        return not self.context.staleness.has_model
 
     def begin_download(self) -> None:
         self.means.begin_download()
@@ -70,10 +73,38 @@ class WholeModels(Method):
             in_turns=self.parts.settings.heals and self.reductions.returned,
         )
 
+    def skip_download(self) -> None:
+        self.download = None
+
     def _on_downloaded(self, vector: Array, steps: int) -> None:
         self.download = None
-        self.parts.on_model(steps, vector)
-        self.start()
+        if self.is_joining:
+            self.parts.on_model(steps, vector)
+            self.start()
+        else:
+            state = self.parts.dynamics.initial(vector)
+            self.slots.replace(state, self.context.time, self.context.keep_alive)
+            self.context.staleness.on_taken(None, 1.0)
+
+    def _replace_stale_model(self) -> None:
+        """Read a peer's model while this one is behind, if no exchange or mean can help it."""
+        schedule = self.parts.schedule
+        staleness = self.context.staleness
+        if self._has_weights or takes_means(schedule) or isinstance(schedule, Never):
+            return
+        if self.parts.progress.ended or self.meetings.is_open or not staleness.is_behind:
+            self.download = None
+        elif self.download is None and staleness.lag > 1:
+            self.download = ParameterDownload(
+                self.slots, self.context, self.parts.peers, self._on_downloaded
+            )
+
+    def _is_either_behind(self, peer: int) -> bool:
+        is_behind = self.context.staleness.is_behind or self.context.is_peer_behind(peer)
+        return is_behind and not self._has_weights
+
+    def _reason_to_decline(self, peer: int) -> str:
+        return super()._reason_to_decline(peer) or (BEHIND if self._is_either_behind(peer) else "")
 
     def start(self) -> None:
         """Do nothing: exchanges and means read the parameters when they need them."""
@@ -111,10 +142,15 @@ class WholeModels(Method):
     def contact(self, peer: int) -> None:
         if peer == EVERYONE:
             self.means.request()
+        elif self._is_either_behind(peer):
+            self.context.stats.skipped[BEHIND] += 1
+            self.context.note_contact(peer, "skipped")
         else:
             super().contact(peer)
 
     def poll(self) -> None:
+        if not self.is_joining:
+            self._replace_stale_model()
         if self.download is not None:
             self.download.poll()
         super().poll()
@@ -127,7 +163,7 @@ class WholeModels(Method):
 
     def receive(self, peer: Peer, packet: m.Packet) -> None:
         message = packet.message
-        if isinstance(message, m.Show) and self.download is None:
+        if isinstance(message, m.Show) and not self.is_joining:
             self._show_model(message)
         elif isinstance(message, m.Shown) and self.download is not None:
             assert packet.payload is not None
@@ -144,7 +180,8 @@ class WholeModels(Method):
             self.meetings.receive(message, payload)
 
     def depart(self, departure: Departure, within_s: float) -> None:
-        departure.begin(0.0 if self.is_left_out else within_s)  # it would spoil its neighbours
+        would_spoil = self.is_left_out or self.context.staleness.is_behind
+        departure.begin(0.0 if would_spoil else within_s)
 
     def prepare_merge(self, merge: TreeAllReduce) -> None:
         super().prepare_merge(merge)

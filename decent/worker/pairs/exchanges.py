@@ -351,7 +351,7 @@ class Exchanges:
         self.context.note_contact(peer.id, "failed")
         in_flight = sorted(exchange.in_flight)
         self.context.trace(
-            "fault",
+            "collision" if reason.endswith(STARTED_AT_ONCE) else "fault",
             what="exchange abandoned",
             peer=peer.id,
             seq=exchange.seq,

@@ -1,4 +1,4 @@
-"""How a worker without a checkpoint gets its parameters: it reads them from its peers."""
+"""How a worker reads the parameters of its peers, if it has none or its own are behind."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class ParameterDownload:
     """whether no more newcomers read at once than members have a model. Each then helps the next"""
     _sources: dict[int, ChunkStream] = field(default_factory=dict)
     _dropped_s: dict[int, float] = field(default_factory=dict)  # when a source was given up
-    _end_s: float = math.inf  # when to give up, unless a chunk comes
+    _end_s: float = math.inf  # when to give up, unless a peer has a model
     _begin_s: float = math.inf
     _steps: int = 0
 
@@ -74,8 +74,8 @@ class ParameterDownload:
         if self._waits_for_turn:
             self._end_s = math.inf
             return
-        if self.from_all and any(each.answered for each in self._sources.values()):
-            self._end_s = math.inf  # chunks wait behind gossip. A source that fails is given up
+        if self.context.staleness.has_model or any(map(self._has_model, self.peers)):
+            self._end_s = math.inf  # chunks may wait long behind other traffic
         self._end_s = min(self._end_s, now_s + limits.start_s)
         if now_s >= self._end_s:
             message = (
@@ -115,8 +115,12 @@ class ParameterDownload:
         return 0 < members.count - len(joining) <= sum(each < self.context.me for each in joining)
 
     def _can_send(self, worker: int) -> bool:
+        return self._has_model(worker) and not self.context.is_peer_behind(worker)
+
+    def _has_model(self, worker: int) -> bool:
         members = self.peers.members
         is_joining = members is not None and worker in members.joining
+        is_joining |= self.context.staleness.lacks_model(worker)
         return worker in self.peers and self.peers[worker].is_connected and not is_joining
 
     def _add_sources(self) -> None:
@@ -145,6 +149,7 @@ class ParameterDownload:
         stream.on_reply(chunk, shown.asked_s)
         self._vector[self.slots.slice_of(chunk)] = payload
         self._steps = max(self._steps, shown.steps)
-        self._end_s = self.context.now_s + self.context.limits.start_s
+        if not self.context.staleness.has_model:
+            self.context.staleness.on_downloaded(chunk, shown.standing)
         if not (self._queue or any(each.in_flight for each in self._sources.values())):
             self.done(self._vector, self._steps)

@@ -10,6 +10,9 @@ from decent.worker.pairs.mixing import ChunkMixer
 from decent.worker.peers.peer import Peer
 from decent.worker.wire import messages as m
 
+MERGING = "merging"
+"""the reason for which a worker refuses all further exchanges"""
+
 
 class PeerEvents(Protocol):
     """What a method is told about other workers, and what it says of its own needs."""

@@ -52,6 +52,8 @@ class Members:
         self.spares: set[int] = set()
         self.moved: set[int] = set()
         """workers that have entered or left these sets, or have restarted; the user clears it"""
+        self.lost_s: dict[int, float] = {}
+        """when each dead member was given up, unless it is gone for good"""
         self.is_urgent = False
         """whether a change should not wait for the next heartbeat; the user clears it"""
         self.is_late = False
@@ -197,6 +199,10 @@ class Members:
         self._suspected_s.pop(worker, None)
         if record.health is Health.SUSPECT:
             self._suspected_s[worker] = self._context.now_s
+        if record.health is Health.DEAD:
+            self.lost_s.setdefault(worker, self._context.now_s)
+        else:
+            self.lost_s.pop(worker, None)
         for workers, belongs in (
             (self.absent, record.health >= Health.DEAD),
             (self.joining, record.role is Role.JOINING),

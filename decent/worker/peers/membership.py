@@ -1,11 +1,11 @@
 """How a worker's neighbours come and go: greetings, refusals, heartbeats and deaths.
 
-A peer that counts as dead is accepted again when it is heard again. There are two exceptions: it
-has said that it stops for good, or a merge has begun here without it. In the second case it is told
-so. Exchanges that were open with it were settled when it was declared dead, and stay settled. New
-exchanges continue with the next number, in the epochs that both ends know. If the peer has
-restarted meanwhile, both ends start from scratch: its greeting has a higher epoch, and no message
-to its previous epoch is accepted.
+A worker is dead if it is heard by no path (see `detours`). In a run with a list of members, only
+that list says so. A dead peer is accepted again when it is heard again, unless it has said that it
+stops for good. Exchanges that were open with it were settled when it was declared dead, and stay
+settled. New exchanges continue with the next number, in the epochs that both ends know. If the peer
+has restarted meanwhile, both ends start from scratch: its greeting has a higher epoch, and no
+message to its previous epoch is accepted.
 
 Heartbeats measure the round trip: some ask the peer to send their time back. They have a connection
 of their own (see `transport.zeromq`), so they do not wait behind payloads, but they do see the
@@ -81,6 +81,7 @@ class Membership:
             asked_s=self.context.now_s if hello is None else hello.asked_s,
             to_epoch=peer.epoch,
             progress=self.progress.report(),
+            misses=peer.is_missed,
         )
 
     def on_hello(self, hello: m.Hello) -> None:
@@ -118,6 +119,7 @@ class Membership:
             self._begin_epoch(peer, hello.epoch)
         self.on_sign_of_life(peer)
         self._note_progress(hello)
+        self.note_standing(hello)
         self.events.on_joined(peer)
         if hello.answer:
             self.greet(peer, hello)
@@ -144,6 +146,7 @@ class Membership:
     def _begin_epoch(self, peer: Peer, epoch: int) -> None:
         """Prepare for a peer that has just started, or has restarted and remembers nothing."""
         if peer.has_sent_hello:
+            self.context.staleness.forget(peer.id, is_lost=False)
             self.events.on_restarted(peer)
             self.context.trace("fault", what="peer restarted", peer=peer.id)
         self.context.local_peers.forget(peer.id)
@@ -228,7 +231,13 @@ class Membership:
             report = None  # both might not fit into a header
         answer = asked_s is not None
         self.context.send(
-            peer.id, m.Beat, asked_s=asked_s, answer=answer, progress=report, news=news
+            peer.id,
+            m.Beat,
+            asked_s=asked_s,
+            answer=answer,
+            progress=report,
+            news=news,
+            misses=peer.is_missed,
         )
 
     def _watched_peers(self) -> list[Peer]:
@@ -254,6 +263,15 @@ class Membership:
         if message.progress is not None:
             self.progress.on_report(message.src, message.progress, message.cut <= self.context.cut)
 
+    def note_standing(self, message: m.Message) -> None:
+        """Compare this worker's model with that of the peer which has sent `message`."""
+        staleness = self.context.staleness
+        was_behind = staleness.is_behind
+        is_prompt = isinstance(message, m.Beat | m.Hello)
+        staleness.hear(message.src, message.standing, is_prompt, self.context.now_s)
+        if staleness.is_behind and staleness.has_model and not was_behind:
+            self.context.trace("fault", what="model behind", steps=round(staleness.lag))
+
     def on_heartbeat(self, peer: Peer, beat: m.Beat) -> None:
         """Reply if the peer asks for it, or measure the round trip if this is a reply to ours."""
         self._note_progress(beat)
@@ -263,7 +281,7 @@ class Membership:
             return
         took_s = self.context.now_s - beat.asked_s
         if beat.answer:
-            self.context.send(peer.id, m.Beat, asked_s=beat.asked_s)
+            self.context.send(peer.id, m.Beat, asked_s=beat.asked_s, misses=peer.is_missed)
         elif 0 <= took_s <= self.context.limits.dead_s:
             peer.pulse.measure(took_s)
             assert peer.pulse.mean_s is not None
@@ -271,8 +289,7 @@ class Membership:
 
     def on_sign_of_life(self, peer: Peer) -> None:
         """Note that `peer` is alive. If it counted as dead, accept it again where possible."""
-        excluded = any(peer.id in reduction.dead for reduction in self.reductions.values())
-        if peer.state == "dead" and not peer.gone and not excluded:
+        if peer.state == "dead" and not peer.gone:
             peer.state = "silent"  # until now
         if peer.mark_alive(self.context.now_s):
             self.context.trace("heard again", peer=peer.id)
@@ -282,6 +299,7 @@ class Membership:
         peer = self.peers.get(message.src) or self.peers.in_trees.get(message.src)
         if peer is not None and peer.has_sent_hello and peer.epoch in (message.epoch, 0):
             peer.heard_s = self.context.now_s
+            peer.on_direct_message(self.context.now_s)
 
     def poll(self) -> None:
         """If heartbeats are due, send them, greet peers that are missing, and look for silence."""
@@ -301,6 +319,8 @@ class Membership:
         added, dropped = overlay.update()
         for peer in added:
             self.greet(peer)
+        for peer in dropped:
+            self.context.staleness.forget(peer.id, is_lost=False)
         for peer in [*self.peers.values(), *dropped]:
             if peer.is_handshake_complete and (
                 overlay.has_news_for(peer.id) or peer.id not in self.peers
@@ -320,9 +340,10 @@ class Membership:
             return
         living = sum(peers[each].state != "dead" for each in peers.neighbours)
         if self.overlay is not None:
-            count = self.overlay.members.count
+            members = self.overlay.members
+            count = members.count
             stats.groups = max(stats.groups, self.overlay.groups)
-            if not living and count > 1:
+            if not living and count - len((members.joining | members.spares) - members.absent) > 1:
                 stats.cut_off_steps += steps - before
         elif len(peers) == self.reductions.topology.n - 1:
             count = 1 + living
@@ -334,11 +355,10 @@ class Membership:
             stats.members.append((round(self.context.now_s, 1), self.progress.step, count))
 
     def _check_peers(self) -> None:
-        tries_dead = (
-            self.overlay is not None and self._beats % self.context.limits.beats_per_answer == 0
-        )
+        tries_dead = self._beats % self.context.limits.beats_per_answer == 0
         for peer in self.peers.values():
-            if not peer.is_handshake_complete and (peer.state != "dead" or tries_dead):
+            is_tried = peer.state != "dead" or (tries_dead and not peer.gone)
+            if is_tried and not peer.is_handshake_complete:
                 self.greet(peer)
         may_have_ended = self.reductions.complete  # then silence is no fault
         for peer in self._watched_peers():
@@ -347,7 +367,7 @@ class Membership:
                 self.context.trace("fault", what=f"peer {change}", peer=peer.id)
             if change == "dead" and peer.doubt and not peer.has_sent_hello:
                 self.context.fail(PeerRefused(peer.doubt))
-            if change == "dead":
+            if change == "dead" and self.overlay is None:  # or else the list decides
                 self._on_death(peer)
             elif change:
                 self.events.on_silent(peer.id)

@@ -9,7 +9,7 @@ cuts an exchange between living workers short.
                among each other, because a model without weight would pass nothing on
     contacts   the neighbours from which it reads its first model; those in the tree of an open
                mean; the next groups, if a fixed graph has fallen apart; workers that its launcher
-               has found; and one dead member after another, so that a split heals
+               has found; and a few dead members at a time, so that a split heals
 """
 
 from __future__ import annotations
@@ -32,6 +32,10 @@ NEWS_S = 0.1
 """the least time between two rounds of urgent news"""
 NEWS_BYTES = 3000
 """of the records in a heartbeat, unless a single one is larger"""
+PROBED = 4
+"""dead members that a worker tries to reach at a time"""
+SEARCHED = 32
+"""Before the merge, the living workers divide the dead ones if there are more than so many."""
 
 
 def graph_and_members(
@@ -92,7 +96,8 @@ class Overlay:
         self._edges: set[int] = set()  # that the method has
         self._callers: set[int] = set()  # that need this worker, and are not among its peers
         self._found_until_s: dict[int, float] = {}
-        self._probed = context.me  # the dead member that is tried now
+        self._probed: list[int] = []  # the dead members that are tried now
+        self._probed_s: dict[int, float] = {}  # when each was last tried
         self._probed_until_s = -math.inf
         self._start_until_s = math.inf
         self._idle_since_s = math.inf  # without a part of the batch
@@ -225,9 +230,31 @@ class Overlay:
             del self._found_until_s[worker]
             members.moved.add(self._context.me)
         if now_s >= self._probed_until_s:
-            self._probed_until_s = now_s + limits.dead_s
-            dead = members.having(Health.DEAD) or [self._context.me]
-            self._probed = next((each for each in dead if each > self._probed), dead[0])
+            self._probe(sorted(members.lost_s, key=self._urgency, reverse=True)[:PROBED])
+
+    def _urgency(self, worker: int) -> tuple[float, float]:
+        """Return a key by which a dead member is tried the more often, the later it was lost."""
+        now_s = self._context.now_s
+        lost_s = self.members.lost_s[worker]
+        untried_s = now_s - self._probed_s.get(worker, -math.inf)
+        return min(1.0, untried_s / (now_s - lost_s + 1)), lost_s
+
+    def _probe(self, workers: list[int]) -> None:
+        self._probed = workers
+        self._probed_s |= dict.fromkeys(workers, self._context.now_s)
+        self._probed_until_s = self._context.now_s + self._context.limits.dead_s
+
+    def search_all(self) -> bool:
+        """Try to reach all dead members now. Return whether some were not being tried."""
+        members = self.members
+        dead = sorted(members.lost_s)
+        if {*dead} <= {*self._probed}:
+            return False
+        rank = sum(each not in members.absent for each in range(self._context.me))
+        stride = min(members.count, math.ceil(len(dead) / SEARCHED))
+        self._probe([*self._probed, *dead[rank % stride :: stride]])
+        self._is_due = True
+        return True
 
     def extend_timeouts(self, silence_s: float) -> None:
         """Give all members more time, because this worker could not listen."""
@@ -247,8 +274,7 @@ class Overlay:
         if members.moved:
             self._follow_members()
         needed = dict.fromkeys(self._events.peers_in_means(), Need.CONTACT)
-        if self._probed in members.absent:
-            needed[self._probed] = Need.CONTACT
+        needed |= dict.fromkeys(members.absent.intersection(self._probed), Need.CONTACT)
         needed |= self._needed
         needed |= dict.fromkeys(self._events.peers_in_exchanges(), Need.EDGE)
         added = [self._add(worker) for worker in sorted({*needed, *self._callers} - peers.keys())]

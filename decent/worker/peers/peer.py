@@ -12,6 +12,7 @@ from decent.worker.context import Context, Limits
 from decent.worker.flow import ChunkStream, RoundTrip, SendWindow
 from decent.worker.peers.members import Members
 from decent.worker.slots import Array
+from decent.worker.wire.messages import Health
 
 State = Literal["expected", "alive", "silent", "dead"]
 EXCHANGE_FIELDS = "seq", "mix", "started", "mixed", "squared", "declined"
@@ -58,7 +59,7 @@ class ReplyCache:
 
 @dataclass
 class Peer:
-    """One peer of this worker."""
+    """One peer of this worker. It is heard by any path, and its link is a matter of its own."""
 
     id: int
     since_s: float
@@ -72,6 +73,19 @@ class Peer:
     doubt: str = ""  # why a connection to it may be impossible
     seq: int = 0  # of our next exchange with it
     gone: bool = False  # it has stopped for good in this epoch
+    linked_s: float = 0.0  # when a message has last come on its own link
+    is_missed: bool = False  # on that link
+    misses_us: bool = False
+    detour: tuple[int, ...] = ()  # the hops to it while the link is broken
+
+    @property
+    def has_link(self) -> bool:
+        """Whether this worker and the peer hear each other directly."""
+        return not (self.is_missed or self.misses_us)
+
+    def on_direct_message(self, now_s: float) -> None:
+        self.linked_s = now_s
+        self.is_missed = False
 
     @property
     def has_sent_hello(self) -> bool:
@@ -107,11 +121,14 @@ class Peer:
         self.since_s = now_s
         self.heard_s = now_s
         self.answers.last_s = now_s
+        self.misses_us = False
+        self.on_direct_message(now_s)
 
     def extend_timeouts(self, silence_s: float, now_s: float) -> None:
         """Extend the peer's timeouts by `silence_s`, during which it could not have been heard."""
         self.since_s = min(now_s, self.since_s + silence_s)
         self.heard_s = min(now_s, self.heard_s + silence_s)
+        self.linked_s = min(now_s, self.linked_s + silence_s)
 
     def mark_alive(self, now_s: float) -> bool:
         """Note a sign of life. Return True if the peer was silent before. A dead peer stays
@@ -125,6 +142,9 @@ class Peer:
     def check_silence(self, now_s: float, limits: Limits) -> State | None:
         """Mark the peer as silent or dead after a timeout. Return its new state, or None."""
         before = self.state
+        self.is_missed |= before != "expected" and now_s - self.linked_s > limits.silent_s
+        if self.has_link:
+            self.detour = ()
         if before == "dead":
             return None
         if before == "expected":
@@ -168,6 +188,20 @@ class Peers(dict[int, Peer]):
         return (
             self[worker].state == "dead" if self.members is None else worker in self.members.absent
         )
+
+    def is_there(self, worker: int) -> bool:
+        """Return whether another worker is known to be alive, and is not even suspected."""
+        if self.members is None:
+            return worker in self and self[worker].is_connected
+        is_well = self.members.record_of(worker).health is Health.ALIVE
+        return is_well and worker not in self.members.absent
+
+    def unreached(self, workers: Iterable[int]) -> list[int]:
+        """Return those of the `workers` that were in the run, and may be running elsewhere."""
+        if self.members is None:
+            return sorted(k for k in workers if not (k in self and self[k].gone))
+        known = {*self.members.others} - {*self.members.having(Health.GONE)}
+        return sorted(known.intersection(workers))
 
     def epochs(self) -> dict[int, int]:
         """Return all other workers that this one knows of, each with its latest epoch."""

@@ -317,10 +317,26 @@ class News(msgspec.Struct, frozen=True, array_like=True):
     records: tuple[Member, ...]
 
 
+class Standing(NamedTuple):
+    """The step that the sender's model has `reached`, or −1 without one (see `worker.staleness`).
+
+    A model below `floor` is behind that one.
+    """
+
+    reached: Known
+    floor: Count
+    is_behind: bool
+
+
 class Counted(msgspec.Struct, frozen=True, kw_only=True):
-    """Base class of messages that carry `cut`, the index of the sender's latest checkpoint."""
+    """Base class of messages that carry `cut`, the index of the sender's latest checkpoint.
+
+    With a `path`, the message goes from its first worker to its last (see `peers.detours`).
+    """
 
     cut: Count = 0
+    standing: Standing | None = None
+    path: Counts = ()
 
 
 class Message(Counted, frozen=True, forbid_unknown_fields=True, tag_field="kind", tag=str.lower):
@@ -344,7 +360,8 @@ class Hello(Message, frozen=True):
     """Opens a connection, and is repeated until it is answered.
 
     `identity` has what must be equal at all workers. `to_epoch` is the addressee's epoch, or −1 if
-    it is not known. With `answer`, the addressee sends its own hello, without `answer`.
+    it is not known. With `answer`, the addressee sends its own hello, without `answer`. `misses` is
+    as in a heartbeat.
     """
 
     identity: dict[str, Count | str]
@@ -352,6 +369,7 @@ class Hello(Message, frozen=True):
     asked_s: Real
     to_epoch: Known
     progress: Progress | None = None
+    misses: bool = False
 
 
 class Refuse(Message, frozen=True):
@@ -364,13 +382,15 @@ class Beat(Message, frozen=True):
     """A heartbeat, sent every 0.5 s. With `answer`, it asks the peer to echo `asked_s`.
 
     After `runtime.silent_s` without one, an edge is not used. After `runtime.dead_s` the peer
-    counts as dead, until it is heard again.
+    counts as dead, until it is heard again. The sender `misses` the addressee if nothing has come
+    on their own link for `runtime.silent_s`.
     """
 
     asked_s: Real | None = None
     answer: bool = False
     progress: Progress | None = None
     news: News | None = None
+    misses: bool = False
 
 
 class Probe(Message, frozen=True):
@@ -471,7 +491,13 @@ class Rounded(Message, frozen=True):
     steps: Count
 
 
-class ReduceMessage(Message, frozen=True):
+class Revised(Message, frozen=True, kw_only=True):
+    """Base class of messages whose `revision` says how often a merge has taken workers back."""
+
+    revision: Count = 0
+
+
+class ReduceMessage(Revised, frozen=True):
     """Base class of all-reduce messages, with the `round` and the excluded workers, `dead`."""
 
     round: Count
@@ -535,10 +561,13 @@ Reports = Annotated[tuple[Report, ...], msgspec.Meta(max_length=MAX_REPORTS)]
 class WithReference(ReduceMessage, frozen=True, kw_only=True):
     """Base class of all-reduce messages that support delta encoding against an earlier average.
 
-    `reference` is the checksum of that average, or 0 if workers send the values themselves.
+    `reference` is the checksum of that average, or 0 if workers send the values themselves. A model
+    below `floor` is behind. The first `kept` chunks were finished before a worker was lost.
     """
 
     reference: Check = 0
+    floor: Count = 0
+    kept: Count = 0
 
 
 class WithVerdict(WithReference, frozen=True, kw_only=True):
@@ -586,7 +615,9 @@ class Taken(ReduceMessage, frozen=True):
 
 
 class Fetch(ReduceMessage, frozen=True):
-    """Asks a peer for the finished all-reduce result that it holds."""
+    """Asks a peer for the finished result that it holds, apart from the first `kept` chunks."""
+
+    kept: Count = 0
 
 
 class Held(ReduceMessage, frozen=True):
@@ -712,7 +743,8 @@ class Status(ContinuousMessage, frozen=True):
     again. Its common model is not `complete` while it reads a peer's. `dropped` counts its changes
     that were left out, and `receipt` is about the addressee's latest update. `recent` is the size
     of its largest recent change. After the run's step `flushed` it has sent all that it will send
-    before its next step. If it `collects`, peers may send it proposals.
+    before its next step. If it `collects`, peers may send it proposals. `absences` says how often
+    its history has gone on without each worker. While it `catches_up`, it sends no updates.
     """
 
     sent_s: Seconds
@@ -731,6 +763,8 @@ class Status(ContinuousMessage, frozen=True):
     receipt: Receipt | None
     flushed: Count = 0
     collects: bool = False
+    absences: Counts = ()
+    catches_up: bool = False
 
 
 class Missing(ContinuousMessage, frozen=True):
@@ -765,13 +799,15 @@ class Terms(msgspec.Struct, frozen=True, array_like=True):
     """The metadata of one end's half of an exchange in one bit (see `gossip.edge`).
 
     `layers` are as in an update, or 0 if nothing has changed. `check` is a checksum of the edge's
-    vector z. The exchange changes the models only if both halves say that it `mixes`.
+    vector z. The exchange changes the models only if both halves say that it `mixes`. The code has
+    `left` out this share of the squared norm.
     """
 
     layers: Layers | Annotated[int, msgspec.Meta(ge=0, le=2)]
     weight: OwnWeight
     mixes: bool
     check: Check
+    left: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
 
 
 class Mix(ExchangeMessage, frozen=True):

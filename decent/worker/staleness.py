@@ -1,0 +1,224 @@
+"""The rule for a model that is behind: it takes from other models, but gives nothing.
+
+Each model has *reached* a step of the run: that many steps were made on it one after the other, by
+any workers. Every message tells that number, and the least that its sender expects of others.
+
+A worker that hears its peers all the time follows their number, however slow it is: what it lacks
+is allowed for by its weight. Steps that the run has made while it was away are a *lag*. Exchanges
+shrink the lag as they shrink the difference between the models, and so do its own steps.
+
+Only living peers count, so a model is never behind one that is lost.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import numpy as np
+
+from decent.worker.wire.messages import Standing
+
+FEW = 2
+"""steps that a model may always lack"""
+APART = 0.1
+"""Groups that have both trained are averaged if one lacks at most this share of those steps."""
+BURST_S = 1.0
+"""Messages that have waited in a queue arrive within this time. They show no steady contact."""
+OLD_STEPS = 10
+"""A woken script may make so many steps at its old learning rate before it skips to the run's."""
+
+
+class RecentSum:
+    """The sum of the amounts that were added in the last `span_s`."""
+
+    def __init__(self, span_s: float) -> None:
+        self._span_s = span_s
+        self._amounts: deque[tuple[float, float]] = deque()
+        self._sum = 0.0
+
+    def add(self, amount: float, now_s: float) -> None:
+        self._amounts.append((now_s, amount))
+        self._sum += amount
+
+    def at(self, now_s: float) -> float:
+        while self._amounts and self._amounts[0][0] < now_s - self._span_s:
+            self._sum -= self._amounts.popleft()[1]
+        return self._sum
+
+
+class Staleness:
+    """How far the `chunks` of one worker's model are behind those of its peers.
+
+    Unless it `is_used`, no model is ever behind. `silent_s` is a silence that counts as an absence.
+    """
+
+    def __init__(self, chunks: int = 1, silent_s: float = 0.0, is_used: bool = False) -> None:
+        self.has_model = True
+        self.is_behind = False
+        """from the moment that it lacks too much, until it lacks at most one step"""
+        self.lag = 0.0
+        """the largest of all chunks"""
+        self.is_mixing: Callable[[], bool] = lambda: True
+        """returns whether the peers' steps can reach this model"""
+        self.has_old_rate: Callable[[float], bool] = lambda steps: False
+        """returns whether the script is more than so many steps before the run's"""
+        self.unshared_steps: Callable[[], int] = lambda: 0
+        self._is_used = is_used
+        self._front = 0.0  # the furthest that this model, or a peer's, has reached
+        self._lags = np.zeros(chunks)
+        self._peers: dict[int, Standing] = {}
+        self._gained = RecentSum(silent_s + 2 * BURST_S)  # by this model, apart from catching up
+        self._heard = RecentSum(BURST_S)
+        self._steps = 0  # own ones, in this process
+        self._step_began_at = 0.0  # what the model had reached then
+        self._behind_since = 0  # own steps
+        self._lost_at: dict[int, int] = {}  # by worker, own steps
+        self._is_resuming = False
+
+    @property
+    def reached(self) -> float:
+        return self._front - self.lag
+
+    def floor(self, now_s: float, peer: int | None = None) -> int:
+        """Return the least that another model has to have reached, to be averaged with this one."""
+        if self._is_resuming or not self._is_used:
+            return 0
+        apart = 0 if peer is None else self._steps - self._lost_at.get(peer, self._steps)
+        allowed = self._gained.at(now_s) + FEW + APART * max(apart, self.unshared_steps())
+        return max(0, math.floor(self.reached - allowed))
+
+    def standing(self, peer: int, now_s: float) -> Standing | None:
+        """Return what a message to `peer` says of this model."""
+        if not self.has_model:
+            return Standing(-1, 0, True)
+        if not self._is_used:
+            return None
+        return Standing(math.floor(self.reached), self.floor(now_s, peer), self.is_behind)
+
+    # the peers
+
+    def hear(self, peer: int, standing: Standing | None, is_prompt: bool, now_s: float) -> None:
+        """Take the `standing` of a peer's message. Only one that `is_prompt` can lower it."""
+        known = self._peers.get(peer)
+        if standing is None:
+            self._peers.pop(peer, None)
+            return
+        if known is not None and standing.reached < known.reached and not is_prompt:
+            return
+        self._peers[peer] = standing
+        if not self._is_used:
+            return
+        if peer in self._lost_at and standing.reached >= self.floor(now_s):
+            del self._lost_at[peer]
+        if standing.reached > self._front:
+            self._follow(standing, now_s)
+        if self.lag or self.is_behind:
+            if self.reached < standing.floor:
+                self._fall_behind()
+            self._review()
+
+    def _follow(self, standing: Standing, now_s: float) -> None:
+        """Note that a peer's model has got further than any before."""
+        gain = standing.reached - self._front
+        was_away = self._front - self._heard.at(now_s) < standing.floor and not self._is_resuming
+        self._front = standing.reached
+        self._heard.add(gain, now_s)
+        if was_away or standing.is_behind or not (self.has_model and self.is_mixing()):
+            self._change_lags(gain)
+        else:
+            self._gained.add(gain, now_s)
+        if was_away:
+            self._fall_behind()
+
+    def forget(self, peer: int, is_lost: bool) -> None:
+        """Stop comparing with a peer. One that `is_lost` may go on training in another group."""
+        self._peers.pop(peer, None)
+        if is_lost:
+            self._lost_at.setdefault(peer, self._steps)
+        self._review()
+
+    def lacks_model(self, peer: int) -> bool:
+        return peer in self._peers and self._peers[peer].reached < 0
+
+    def is_peer_behind(self, peer: int, now_s: float) -> bool:
+        """Return whether a peer's model is behind, even if that peer has yet to find it out."""
+        standing = self._peers.get(peer)
+        if standing is None:
+            return False
+        if self.is_behind or not self.has_model:
+            floor = max(each.floor for each in self._peers.values())
+        else:
+            floor = self.floor(now_s, peer)
+        return standing.is_behind or standing.reached < floor
+
+    # this worker's model
+
+    def on_steps(self, count: int, now_s: float) -> None:
+        """Count own steps."""
+        self._steps += count
+        self._is_resuming = False
+        if not self._is_used:
+            return
+        gain = self._step_began_at + count - self.reached
+        if gain > 0:
+            self._gained.add(gain, now_s)
+            beyond = max(0.0, gain - self.lag)
+            self._front += beyond
+            if self.lag:
+                self._change_lags(-gain)
+        if self.is_behind and self._makes_old_steps:
+            np.maximum(self._lags, 4 * FEW, out=self._lags)  # which takes two exchanges to undo
+            self._change_lags(0.0)
+        self._step_began_at = self.reached
+        self._review()
+
+    def on_taken(self, chunks: range | None, share: float) -> None:
+        """Note that `chunks`, or all, have made up a `share` of their lag by taking from a peer."""
+        if self.lag:
+            self._lags[slice(None) if chunks is None else chunks] *= 1 - share
+            self._change_lags(0.0)
+            self._review()
+
+    def on_downloaded(self, chunk: int, standing: Standing | None) -> None:
+        """Note that a chunk was read from a peer with this `standing`."""
+        self._lags[chunk] = max(0.0, self._front - standing.reached) if standing else 0.0
+        self._change_lags(0.0)
+
+    def _change_lags(self, steps: float) -> None:
+        np.clip(self._lags + steps, 0.0, self._front, out=self._lags)
+        self.lag = float(self._lags.max())
+
+    def _fall_behind(self) -> None:
+        if not self.is_behind:
+            self.is_behind = True
+            self._behind_since = self._steps
+
+    @property
+    def _makes_old_steps(self) -> bool:
+        allowed = max((each.reached - each.floor for each in self._peers.values()), default=FEW)
+        return self._steps <= self._behind_since + OLD_STEPS and self.has_old_rate(allowed)
+
+    def _review(self) -> None:
+        """Let the front fall back to what living workers have, and see whether the lag is gone."""
+        front = max([self.reached, *(each.reached for each in self._peers.values())])
+        if self.lag and front < self._front:
+            self._change_lags(front - self._front)
+            self._front = front
+        if self.is_behind and self.has_model and self.lag <= 1:
+            self.is_behind = self._makes_old_steps
+
+    # checkpoints
+
+    def trust_peers(self) -> None:
+        """Take all models for current until the first step, because all have resumed together."""
+        self._is_resuming = True
+
+    def state(self) -> dict[str, Any]:
+        return {"reached": self.reached}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        self._front = state["reached"]
+        self._step_began_at = self._front
