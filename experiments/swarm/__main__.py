@@ -18,7 +18,7 @@ from stored_tables import Row, store_rows  # noqa: E402
 
 from decent.files.outputs import new_name  # noqa: E402
 
-PARTS = "growing", "slow", "forty", "soak", "failures", "traces", "large"
+PARTS = "growing", "returning", "slow", "forty", "soak", "failures", "traces", "large"
 
 
 def measure(part: str, traces: Sequence[Path], home: Path) -> Iterator[Row]:
@@ -26,6 +26,10 @@ def measure(part: str, traces: Sequence[Path], home: Path) -> Iterator[Row]:
         import growing
 
         yield from growing.grow_and_shrink(150, home)
+    elif part == "returning":
+        import returning
+
+        yield from returning.compare_all(home)
     elif part == "large":
         import large
 
