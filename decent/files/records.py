@@ -107,6 +107,8 @@ class Account(TypedDict):
     """the share of `steps` that waited for their exchanges, and of the `time` that this added"""
     means: NotRequired[tuple[int, int]]
     """the means over all workers that were completed, and that the schedule has asked for"""
+    unreached: NotRequired[list[int]]
+    """workers of other machines that the merge went without, and that may still be running"""
 
 
 class PartLimits(TypedDict, total=False):

@@ -52,7 +52,7 @@ from decent.merge import sets
 from decent.observe import changes, contribution, sooner
 from decent.observe.formatting import format_count, format_workers
 from decent.observe.method import planned_method
-from decent.observe.terminal.account import account_for, warn_of_losses
+from decent.observe.terminal.account import account_for, warn_of_losses, warn_of_second_model
 from decent.observe.unmerged import how_to_merge
 from decent.topology import Topology
 from decent.topology.summary import summarise_topology
@@ -105,7 +105,9 @@ def summarise(
     if method["dynamics"] == "dadao":
         notices += _warn_of_skipped_contacts(_reported_results(outcome))
     notices += contribution.warn_of_rare_exchanges(_reported_results(outcome), method)
-    account = account_for(_reported_results(outcome))
+    here = {me for each in outcome.get("machines", []) if each["here"] for me in each["workers"]}
+    account = account_for(_reported_results(outcome), here)
+    notices += warn_of_second_model(account, outcome.get("merged_among") or [])
     most_steps = max((each.get("steps") or 0 for each in results.values()), default=0)
     notices += warn_of_losses(account, most_steps, method["averaging"])
     summary: Summary = {
@@ -145,7 +147,6 @@ def summarise(
         summary["compressor"] = method["compressor"]
     if "every" in method:
         summary["every"] = method["every"]
-    here = {me for each in outcome.get("machines", []) if each["here"] for me in each["workers"]}
     own = [results[me] for me in results if me in (here or results)]
     if times := sooner.first_speedup_estimate(own):
         summary["sooner"] = times

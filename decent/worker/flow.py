@@ -208,8 +208,14 @@ class ChunkStream:
         position = len(self.in_flight) + 1
         timeout_s = self.round_trip.timeout_s(limits, cold=not self.answered)
         full = self.window.is_full(position, limits)
-        flight = ChunkInFlight(sent, now_s, now_s + timeout_s, timeout_s, position, full)
-        self.in_flight[chunk] = flight
+        retry_at_s = now_s + self._patience_s(timeout_s)
+        self.in_flight[chunk] = ChunkInFlight(sent, now_s, retry_at_s, timeout_s, position, full)
+
+    def _patience_s(self, timeout_s: float) -> float:
+        """Limit the wait before a probe, because a round trip may have included an outage."""
+        limits = self.context.limits
+        has_probes = self.to is not None and limits.probes
+        return min(timeout_s, 2 * limits.retry_most_s) if has_probes else timeout_s
 
     def overdue_chunks(self) -> Iterator[int]:
         """Yield the chunks to send again. The timeout doubles each time, up to a limit."""
@@ -222,7 +228,7 @@ class ChunkStream:
                 flight.timeout_s = self.round_trip.next_timeout_s(
                     flight.timeout_s, self.context.limits
                 )
-            flight.retry_at_s = now_s + flight.timeout_s
+            flight.retry_at_s = now_s + self._patience_s(flight.timeout_s)
             if self.to is None or not self.context.limits.probes or self._is_lost(flight):
                 flight.sent_s = now_s
                 flight.is_probed = False
@@ -247,7 +253,8 @@ class ChunkStream:
             elif flight.sent_s < self._latest_sent_s:
                 yield chunk, flight.retry_at_s
             elif position == 0:
-                yield chunk, max(flight.retry_at_s, self._latest_reply_s + flight.timeout_s)
+                silent_until_s = self._latest_reply_s + self._patience_s(flight.timeout_s)
+                yield chunk, max(flight.retry_at_s, silent_until_s)
 
     def on_reply(self, chunk: int, asked_s: float) -> ChunkInFlight | None:
         """Note the reply to the request for `chunk` that was sent at `asked_s`. Return None if the

@@ -171,7 +171,7 @@ class ProgressTracker:
         return not self.ended and lead - self.step > steps
 
     def final_steps(self) -> int:
-        """Return the most own steps of a peer if all that have made steps have ended, and else 0."""
+        """Return the most own steps of a peer once all that made steps have ended, and else 0."""
         trained = [each for _, each in self.live_peer_reports() if each.steps]
         has_ended = all(each.ended for each in trained)
         return max((each.steps for each in trained if has_ended), default=0)

@@ -84,6 +84,10 @@ class Liar:
                 return self.random.choice([0.0, 1.0, -1e300, 1e300])
             case "answer" | "may_round" | "for_receipts":
                 return self.random.random() < 0.5
+            case "misses":
+                return self.random.random() < 0.05
+            case "revision" | "floor" | "kept":
+                return self._near(0, 0.95)
             case "cut" | "steps" | "label" | "rest" | "name":
                 return self.random.choice([0, 0, 0, 1, *HUGE])
             case "ends":
@@ -101,6 +105,18 @@ class Liar:
             case "reason":
                 return self.random.choice(WORDS)
         return getattr(self, name)()
+
+    def standing(self) -> m.Standing | None:
+        """Return the claim of a model that is far ahead, far behind or missing."""
+        choice = self.random.choice
+        claim = m.Standing(choice([-1, 0, 9, *HUGE]), choice([0, 9, *HUGE]), choice([False, True]))
+        return choice([None] * 9 + [claim])
+
+    def path(self) -> tuple[int, ...]:
+        """Return a detour, which may have loops, strangers, or no place for the victim."""
+        workers = [self.victim.me, self.src, *range(4), *HUGE]
+        path = self.random.choices(workers, k=self.random.choice([1, 2, 3, 3, 4, m.MAX_REPORTS]))
+        return self.random.choice([()] * 9 + [tuple(path)])
 
     def progress(self) -> m.Progress | None:
         """Return a report with extreme counts and speeds."""
@@ -156,6 +172,10 @@ class Liar:
             "dst": self.victim.me,
             "epoch": self.epoch(),
             "cut": 0,
+            "standing": self.standing(),
+            "path": self.path(),
+            "absences": choice([(0,) * n] * 9 + [counts()]),
+            "catches_up": self.random.random() < 0.1,
             "content": m.Content(root, origin, number, previous, self._near(0, 0.9), code),
             "timing": choice([None, timing]),
             "sent_s": choice([self.victim.context.now_s] * 20 + [-1e12]),
@@ -209,6 +229,8 @@ class Liar:
             "dst": self.victim.me,
             "epoch": self.epoch(),
             "cut": 0,
+            "standing": self.standing(),
+            "path": self.path(),
             "to_epoch": self.to_epoch(),
             "generation": self._near(generation, 0.98),
             "seq": self._near(number, 0.9),

@@ -7,16 +7,18 @@ from collections.abc import Iterator
 from itertools import combinations
 
 from tests.stories.story import BITS_PER_S, FOREVER, Story
-from tests.stories.world import STEP, Life, World
+from tests.stories.world import REUNION_S, STEP, Life, World
 
 FEW = 3
 """steps that may always be lost"""
 NOTICE_S = 20.0
 """in which workers notice a loss. Until then, the default still gives the absent one its weight"""
-REUNION_S = 45.0
-"""in which workers with a path between them find each other"""
-MOST_SOUGHT = 4
-"""dead members that a worker looks for at a time"""
+MOST_SOUGHT = 6
+"""dead members that a worker looks for at a time: four, and two that its launcher has named"""
+SHORT_S = 300.0
+"""An outage is short if it ends within this time."""
+UNDER_WAY = 10
+"""chunks of a merge that a death may cost. The model has so few that most are under way at once"""
 MOST_EDGES = 7
 """vectors z of a gossiping worker"""
 
@@ -27,7 +29,7 @@ def check(story: Story) -> list[str]:
         world = World(story).play(_latest_end_s(story))
     except Exception:
         return [f"crash: {traceback.format_exc(-3)}"]
-    checks = _training_stays, _all_end, _one_model, _truth, _bounds
+    checks = _training_stays, _all_end, _one_model, _truth, _bounds, _costs
     return [problem for each in checks for problem in each(world)]
 
 
@@ -89,6 +91,9 @@ def _all_end(world: World) -> Iterator[str]:
     if cluster.alive:
         yield f"progress: workers {cluster.alive} have not ended after {cluster.now_s:.0f} s"
     for life in world.lives:
+        if life.missed:
+            at_s, other = life.missed
+            yield f"reunion: {_name(life)} still took worker {other} for dead at {at_s:.0f} s"
         peers = [
             other
             for other in world.lives
@@ -102,14 +107,7 @@ def _all_end(world: World) -> Iterator[str]:
 
 
 def _had_path(world: World, first: Life, second: Life, at_s: float) -> bool:
-    """Return whether two workers could reach each other for long enough before `at_s`."""
-    pair = {first.worker.me, second.worker.me}
-    ends_s = [*(since_s for since_s, _ in world.groups[1:]), FOREVER]
-    return all(
-        any(pair <= group for group in groups)
-        for (since_s, groups), end_s in zip(world.groups, ends_s, strict=True)
-        if since_s < at_s - 2 and end_s > at_s - REUNION_S
-    )
+    return world.had_path(first.worker.me, second.worker.me, at_s)
 
 
 def _ending_apart(world: World) -> Iterator[tuple[Life, Life]]:
@@ -145,6 +143,20 @@ def _bounds(world: World) -> Iterator[str]:
             yield f"memory: {_name(life)} had {life.edges} vectors z"
         if life.peers > world.story.workers + len(world.story.events) + MOST_SOUGHT:
             yield f"messages: {_name(life)} had {life.peers} peers"
+
+
+def _costs(world: World) -> Iterator[str]:
+    events = [each for _, each in world.happened]
+    if len(events) == 1 and events[0].kind not in ("kill", "restart", "join"):
+        is_short = events[0].for_s < SHORT_S and len(events[0].workers) == 1
+        for life in world.lives:
+            if is_short and life.new_edges and not world.story.past:
+                yield f"outage: {_name(life)} had to build {life.new_edges} edges again"
+    if all(each.kind in ("kill", "restart") for each in events):
+        for me, given in world.links.partials.items():
+            again = len(given) - len({chunk for _, chunk in given})
+            if again > UNDER_WAY * len(events):
+                yield f"merge: worker {me} gave {again} of its 16 chunks again"
 
 
 def _name(life: Life) -> str:

@@ -31,6 +31,9 @@ LAST_RATE = 0.2
 LARGE = {"chunk": GROUP, "gossip_piece": 4 * GROUP, "merges_whole": False}
 """On limited links, a model of 4,096 values gets the pieces of a large one."""
 CALM = {"beat_s": 2.5, "silent_s": 6.0, "retry_s": 5.0}
+SLOW = {"beat_s": 5.0, "silent_s": 11.0, "retry_s": 10.0, "retry_least_s": 4.0}
+REUNION_S = 45.0
+"""in which workers with a path between them find each other"""
 ENDED = "ended"
 KILLED = "killed"
 
@@ -67,6 +70,8 @@ class Life:
     was_away: bool = False
     edges: int = 0  # the most vectors z that it has had
     peers: int = 0
+    new_edges: int = 0  # to its first neighbours, before the merge
+    missed: tuple[float, int] | None = None  # the time at which it took a near worker for dead
     result: Array | None = None
     result_s: float = FOREVER
     ended_s: float = FOREVER
@@ -119,7 +124,8 @@ class World:
         if story.divided:
             whole_s = story.step_s * sum(1 / each for each in slowness)
             wholes_s = [whole_s * each for each in slowness]
-            self._scripts = Scripts(self.cluster, 256, story.steps, wholes_s, self._step)
+            saves = story.method != "all"  # which has a common model anyway
+            self._scripts = Scripts(self.cluster, 256, story.steps, wholes_s, self._step, saves)
 
     def _run_settings(self) -> Any:
         story = self.story
@@ -130,7 +136,7 @@ class World:
             if story.method == "gossip":
                 limits["dense_from"] = 0
         if not story.quick_beats:
-            limits |= CALM
+            limits |= SLOW if story.link == "slow" else CALM
         return replace(
             settings,
             limits=replace(settings.limits, **limits),
@@ -200,10 +206,33 @@ class World:
                 edges = len(gossip.get("edges", ())) + len(gossip.get("kept", ()))
                 life.edges = max(life.edges, edges)
                 life.peers = max(life.peers, len(worker.peers))
+            if merge is None and not worker.joining:
+                self._watch_peers(life)
             if merge is not None and merge.closed and me not in cluster.paused:
                 life.ended_s = cluster.now_s
                 self._kill(me, ENDED)
-        cluster.at(cluster.now_s + min(2.0, self.story.step_s), self._watch)
+        cluster.at(cluster.now_s + min(5.0, self.story.step_s), self._watch)
+
+    def _watch_peers(self, life: Life) -> None:
+        worker = life.worker
+        now_s = self.cluster.now_s
+        edges = vars(worker.exchanges).get("edges", {})
+        first = self._topology.neighbours(worker.me) if worker.me < self.story.workers else ()
+        if now_s < self.merge_s:
+            life.new_edges = sum(bool(edges[k].model.generation) for k in first if k in edges)
+        for other in self.cluster.alive:
+            is_missed = other != worker.me and worker.peers.is_dead(other)
+            if is_missed and self.had_path(worker.me, other, now_s):
+                life.missed = now_s, other
+
+    def had_path(self, first: int, second: int, at_s: float) -> bool:
+        """Return whether two workers could reach each other for long enough before `at_s`."""
+        ends_s = [*(since_s for since_s, _ in self.groups[1:]), FOREVER]
+        return all(
+            any({first, second} <= group for group in groups)
+            for (since_s, groups), end_s in zip(self.groups, ends_s, strict=True)
+            if since_s < at_s and end_s > at_s - REUNION_S
+        )
 
     # faults
 
@@ -218,12 +247,16 @@ class World:
         self._note_groups()
         self._watch()
         self._plan([each for each in story.events if not each.in_merge])
-        cluster.run(until_s, lambda c: bool(c.merges) or len(c.down) == len(c.workers))
+        cluster.run(until_s, lambda c: self._has_begun_to_merge or len(c.down) == len(c.workers))
         self.merge_s = cluster.now_s
         self._plan([each for each in story.events if each.in_merge], self.merge_s)
         cluster.run(until_s, lambda c: len(c.down) == len(c.workers))
         self._watch()
         return self
+
+    @property
+    def _has_begun_to_merge(self) -> bool:
+        return any(each.reductions or each.meetings for each in self.cluster.workers.values())
 
     def _plan(self, events: list[Event], from_s: float = 0.0) -> None:
         for event in events:

@@ -33,7 +33,10 @@ def wobble(worker: Worker) -> None:
 
 
 class Scripts:
-    """Makes the steps of a cluster without a learner. A whole `batch` takes a worker `wholes_s`."""
+    """Makes the steps of a cluster without a learner. A whole `batch` takes a worker `wholes_s`.
+
+    A script that `saves` its model asks for the mean of all after its last step.
+    """
 
     def __init__(
         self,
@@ -42,6 +45,7 @@ class Scripts:
         steps: int,
         wholes_s: Sequence[float],
         learner: Callable[[Worker], None] = wobble,
+        saves: bool = False,
     ) -> None:
         self.taken = np.zeros((steps, batch), int)
         """how often each sample was trained on"""
@@ -50,6 +54,7 @@ class Scripts:
         self._c = c
         self._wholes_s = wholes_s
         self._learner = learner
+        self._saves = saves
         for me in c.workers:
             self.start(me)
 
@@ -79,10 +84,10 @@ class Scripts:
         self._exchange(worker, chooser)
         chooser.divide(Grid.of_samples(batch, 1, worker.topology.n), c.now_s)
         for step in range(steps):
-            self._exchange(worker, chooser)
+            self._exchange(worker, chooser, tells=chooser.share_at(step) > 0)
             while chooser.must_wait(c.now_s):
                 yield max(POLL_S, whole_s / 30)
-                self._exchange(worker, chooser)
+                self._exchange(worker, chooser, tells=False)
             chooser._trial = range(0)  # a whole batch that is only timed would overlap all parts
             own = chooser.slice_at(step)
             if own.share:
@@ -92,11 +97,16 @@ class Scripts:
                 self._learner(worker)
                 worker.advance(worker.context.clock.steps + 1, c.now_s)
             chooser.on_step(TimedStep(own.share, whole_s * own.share), c.now_s)
+        if self._saves and chooser.share_at(steps - 1):
+            self._exchange(worker, chooser)
+            worker.meet(c.now_s)
+            while not worker.synchronised_step:
+                yield max(POLL_S, whole_s / 30)
         chooser.end()
         self._exchange(worker, chooser)
         c.merges[me] = worker.reduce(0, worker.slots.array[0], 1.0, c.now_s)
 
-    def _exchange(self, worker: Worker, chooser: PartChooser) -> None:
+    def _exchange(self, worker: Worker, chooser: PartChooser, tells: bool = True) -> None:
         progress = worker.run_progress
         peers = {
             k: PeerProgress(each.step, each.training.part, each.ended)
@@ -105,6 +115,9 @@ class Scripts:
         }
         chooser.hear(peers, self._c.now_s)
         ahead = chooser.positions.step - worker.context.clock.steps
-        progress.training = replace(progress.training, ahead=ahead, part=chooser.report())
-        worker.context.now_s = self._c.now_s
-        worker.membership.send_progress()
+        training = replace(progress.training, ahead=ahead, part=chooser.report())
+        if training != progress.training:
+            progress.training = training
+            worker.context.now_s = self._c.now_s
+            if tells:
+                worker.membership.send_progress()

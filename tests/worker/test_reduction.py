@@ -279,8 +279,8 @@ def test_an_excluded_worker_cannot_exclude_others() -> None:
     )
     c.run(200.0)
     assert c.finished()
-    assert list(c.down) == [2]
-    assert [c.merges[me].among for me in (0, 1, 3)] == [(0, 1, 3)] * 3
+    assert c.down == {}
+    assert {merge.among for merge in c.merges.values()} == {(0, 1, 2, 3)}
 
 
 def test_a_worker_declared_dead_fails() -> None:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from rich.filesize import decimal
 
 from decent.files.records import Account, Summary, Waits, WorkerResult
-from decent.observe.formatting import format_count
+from decent.files.run_folder import MERGED
+from decent.observe.formatting import format_count, format_workers
 
 MUCH_LEFT_OUT = 0.03
 """A larger share of the samples is worth a warning."""
@@ -20,8 +21,11 @@ BLOCKING: dict[str | None, str] = {"local-sgd": "local_sgd", "diloco": "diloco"}
 """the round-based form of an averaging"""
 
 
-def account_for(results: Sequence[WorkerResult]) -> Account:
-    """Combine what the workers have seen. The one that has stayed longest knows most."""
+def account_for(results: Sequence[WorkerResult], here: Collection[int] = ()) -> Account:
+    """Combine what the workers have seen. The one that has stayed longest knows most.
+
+    In a run on several machines, this one has the workers `here`.
+    """
     stats = {each["id"]: each["stats"] for each in results if each.get("stats")}
     waited = defaultdict[str, float](float)
     for each in results:
@@ -41,6 +45,9 @@ def account_for(results: Sequence[WorkerResult]) -> Account:
         account["waits"] = waits
     if due := max((each.get("means_due") or 0 for each in stats.values()), default=0):
         account["means"] = max(each.get("means") or 0 for each in stats.values()), due
+    unreached = {k for me in stats.keys() & {*here} for k in stats[me].get("unreached", ())}
+    if unreached - {*here}:
+        account["unreached"] = sorted(unreached - {*here})
     return account
 
 
@@ -97,6 +104,23 @@ def warn_of_losses(account: Account, steps: int, averaging: str | None) -> Itera
             yield f"worker {worker} was cut off from all others for {format_count(alone, 'step')}"
 
 
+def _has_lost_most(account: Account, merged: Collection[int]) -> bool:
+    """Return whether the merge had at most half of the workers that the run has had at a time."""
+    counts = [count for _, _, count in account["members"]]
+    return 2 * len(merged) <= max(counts, default=len(merged) + len(account["unreached"]))
+
+
+def warn_of_second_model(account: Account, merged: Collection[int]) -> Iterator[str]:
+    """Yield a warning if the workers `merged` may have been the smaller side of a split network."""
+    if merged and "unreached" in account and _has_lost_most(account, merged):
+        yield (
+            f"there may be a second model: {format_workers(account['unreached'])} could not be "
+            "reached at the end. If such a machine has finished too, copy its merged model here, "
+            f"test both, and keep the better one or average them: decent merge {MERGED} "
+            "other.safetensors -o both.safetensors"
+        )
+
+
 def describe_account(summary: Summary) -> str:
     """Return a few lines on members, samples, waiting and traffic; none for an uneventful run."""
     account = summary.get("account")
@@ -108,6 +132,12 @@ def describe_account(summary: Summary) -> str:
         lines.append(
             f"workers: {counts[0]} at first, between {min(counts)} and {max(counts)} meanwhile, "
             f"{counts[-1]} at the end"
+        )
+    merged = summary["merged_among"]
+    if merged and "unreached" in account and not _has_lost_most(account, merged):
+        lines.append(
+            f"not reached at the end: {format_workers(account['unreached'])}. A machine that was "
+            "only cut off ends with a model of its own"
         )
     counted = account["samples_left_out"]
     is_gossip = summary["averaging"] == "gossip"

@@ -501,7 +501,12 @@ class ContinuousMeans:
             for each in statuses
             if each is not None and each.complete
         )
-        if self._stalled_s is None:
+        may_come = any(
+            any(map(int.__gt__, each.counts, history.counts))
+            and all(map(int.__le__, each.forgotten, history.counts))
+            for each in replica.statuses(same_root=True)
+        )
+        if self._stalled_s is None or may_come:
             self._stalled_s = self.context.now_s
         # With different common models the merge sends them whole, which only takes longer.
         return not lacks or self.context.now_s > self._stalled_s + self.context.limits.dead_s
@@ -571,7 +576,8 @@ class ContinuousMeans:
         self._begins = False
         replica.divide_model(state.get("dense pieces", False))
         replica.breaks.absences = state.get("absences", replica.breaks.absences)
-        replica.catches_up = state.get("catches up", False)
+        if state.get("catches up"):
+            self.recovery.begin_catching_up()
         replica.screen.usual = state["usual"]
         replica.step_size.ratio = state["ratio"]
         replica.drift.is_wanted |= state.get("drifts", False)  # 0.5.0 began by itself

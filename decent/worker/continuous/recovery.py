@@ -37,6 +37,9 @@ FEW_STEPS = 20
 """the number of steps that a worker may always lag without counting as outdated"""
 IN_FLIGHT = 2
 """A worker has caught up if it lacks at most so many rounds of each peer's updates."""
+BACKLOG = 0.25
+"""A long transfer has kept its sources from sending their own changes, and a further weight would
+dilute these. So the reader goes without one for this share of that time more."""
 UNREAD_S = 10.0
 """a snapshot is given up after this time without a request"""
 
@@ -60,6 +63,8 @@ class Recovery:
         self._snapshots: dict[int, ModelSnapshot] = {}  # by the peer that reads it
         self._cut_off_from: set[int] = set()  # peers that have forgotten what this worker lacks
         self._keeps = False  # its parameters, when it has read a model
+        self._began_s = math.inf  # the present transfer, of updates or of the model
+        self._counts_from_s = -math.inf  # when this worker may have a weight again after it
         self._led_s = -math.inf  # when a peer was last known that does not catch up itself
         self._give_up_s = math.inf  # if it has no parameters by then
         self._choose_at_s = -math.inf  # when to look again for a peer with a better model
@@ -125,18 +130,23 @@ class Recovery:
         self._context.trace("catching up", peer=status.src)
         left_out = replica.breaks.left_out_by(status)
         self._adopt_history_of(status)
-        replica.catches_up = True
+        self.begin_catching_up()
         replica.held.parts.clear()
         replica.sums.of_block.clear()
-        self._led_s = self._context.now_s
         statuses = replica.statuses(same_root=True)
         for worker in {me, *left_out}:
             count = max(each.counts[worker] for each in [status, *statuses])
             if count < replica.history.origins[worker].evicted_count:
-                self._keeps = True
                 replica.discard_common_model()
                 return
             replica.take_back(worker, count)
+
+    def begin_catching_up(self) -> None:
+        """Keep the parameters apart until the common model has the peers' updates."""
+        self._replica.catches_up = True
+        self._keeps = True
+        self._led_s = self._context.now_s
+        self._began_s = max(0.0, self._context.now_s)
 
     def _adopt_history_of(self, status: m.Status) -> None:
         """Ignore the peers that have yet to follow the history of `status`, as this worker does."""
@@ -157,12 +167,24 @@ class Recovery:
             return False
         allowed = IN_FLIGHT * len(replica.common.spans)
         counts = [count + allowed for count in replica.history.counts]
-        return all(all(map(int.__le__, each.counts, counts)) for each in statuses)
+        if not all(all(map(int.__le__, each.counts, counts)) for each in statuses):
+            return False
+        self._end_transfer()
+        have_sent_all = all(each.stage >= m.Stage.SENT or each.catches_up for each in statuses)
+        return have_sent_all or self._context.now_s >= self._counts_from_s
+
+    def _end_transfer(self) -> None:
+        now_s = self._context.now_s
+        if now_s - self._began_s > self._context.limits.dead_s:
+            self._counts_from_s = now_s + BACKLOG * (now_s - self._began_s)
+        self._began_s = math.inf
 
     def _finish_catching_up(self) -> None:
         if self._replica.catches_up and self._replica.complete:
             self._replica.catches_up = False
-            self._go_on(None, kept=not self._context.staleness.is_behind)
+            self._replica.caught_up_s = self._context.now_s
+            self._go_on(None, kept=self._keeps and not self._context.staleness.is_behind)
+            self._keeps = False
 
     def _go_on(self, source: m.Status | None, kept: bool) -> None:
         """Go on from the common model, which replaces the parameters unless they are `kept`."""
@@ -300,12 +322,13 @@ class Recovery:
         source = None if reading is None else replica.others[reading.source.id].status
         if reading is None or source is None or not reading.complete:
             return
-        kept = self._keeps
         self.reading = None
-        self._keeps = False
         replica.complete = True
-        if not replica.catches_up:
-            self._go_on(source, kept)
+        self._end_transfer()
+        if not (replica.catches_up and self.has_parameters):
+            self._go_on(source, self._keeps)
+        replica.catches_up |= self._context.now_s < self._counts_from_s
+        self._keeps &= replica.catches_up
         self.has_parameters = True
         self._give_up_s = math.inf
 
@@ -321,6 +344,7 @@ class Recovery:
                 replica.use_pieces_of(status.root)
                 self._cut_off_from.clear()
                 self._keeps = keeps
+                self._began_s = min(self._began_s, self._context.now_s)
                 self._adopt_history_of(status)
                 source = replica.others[status.src].peer
                 self.reading = ModelDownload(self._context, source, self._runs)

@@ -80,6 +80,7 @@ class Replica:
         """whether there is a common model, and this worker has all of it"""
         self.catches_up = False
         """whether the common model is on its way to a peer's. The parameters do not follow it"""
+        self.caught_up_s = -math.inf
         self.read_s = -math.inf
         """when a peer has last read from the common model"""
         self.came_late = False

@@ -125,9 +125,9 @@ class Sender:
 
     @property
     def effective_weight(self) -> float:
-        """This worker's weight in the average; 0 while it is behind, or makes only outliers."""
-        is_away = self._replica.catches_up or self._context.staleness.is_behind
-        return 0.0 if is_away or self._replica.screen.dropped else self.weight
+        """This worker's weight in the average; 0 without a current model, or with outliers."""
+        is_behind = self._context.staleness.is_behind or not self._replica.complete
+        return 0.0 if is_behind or self._replica.screen.dropped else self.weight
 
     def weights(self) -> list[float]:
         """Return the weights of this worker and of the peers that are not dead."""
@@ -256,11 +256,18 @@ class Sender:
         step = status.steps + (report.training.ahead if report else 0)
         return status.stage != m.Stage.TRAINING and step < (1 - BEHIND) * self._progress.step
 
+    @property
+    def _has_just_caught_up(self) -> bool:
+        return self._context.now_s < self._replica.caught_up_s + 2 * self.round_s + GRACE_S
+
     def update_weight(self) -> UpdateWeight:
         """Return how much this worker's updates count, from all workers' weights and speeds."""
         members = [WeightedWorker(self.weight, self._progress.report())]
         for other in self._replica.peers_not_dead:
             status = None if other.is_ignored else other.status
+            # Those that have caught up together are one side of a split, and share its weight.
+            if status is not None and status.catches_up and not self._has_just_caught_up:
+                continue
             if status is not None and status.weight and not self._has_ended_early(status):
                 members.append(
                     WeightedWorker(status.weight, self._progress.reports.get(status.src))
@@ -625,7 +632,8 @@ class Sender:
 
     def _is_late(self, deadline_s: float, overtime_s: float) -> bool:
         if self._context.stats.unsent_share > MUCH_UNSENT:
-            deadline_s += overtime_s
+            # A peer that reads the model takes the link from the updates.
+            deadline_s = max(deadline_s, self._replica.read_s if self.ending else 0.0) + overtime_s
         return max(self._context.now_s, self._outbox.free_s) >= deadline_s
 
     def _count_flush_round(self, flush: FlushRequest, round: SendRound, is_all_sent: bool) -> None:

@@ -215,7 +215,10 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
     def _check_result(self, reduction: TreeAllReduce) -> None:
         """Report a new result, or stop this worker if the merge has none."""
         if reduction.has_zero_total_weight:
-            if reduction.closed:  # now all workers know it
+            if reduction.closed and self.returned and not reduction.offered:
+                problem = "came when the training had ended, and has lost all who had the model"
+                self.context.fail(NoOtherWorker(f"worker {self.context.me} {problem}"))
+            elif reduction.closed:  # now all workers know it
                 message = "every worker has the weight 0 in the merge"
                 self.context.fail(ModelError(message, remedy="give at least one a weight above 0"))
             return

@@ -10,6 +10,8 @@ which the copy has come, and all other messages follow.
 
 from __future__ import annotations
 
+import math
+
 from msgspec.structs import replace
 
 from decent.worker.context import Context
@@ -52,9 +54,13 @@ class Detours:
             if sender is None or is_unreadable or len(message.path) < 3:
                 return None
             return self._on_detoured(packet)
-        if sender is not None and isinstance(message, m.Beat | m.Hello):
-            sender.misses_us = message.misses
-        return None if sender is not None and sender.misses_us else packet
+        if sender is None:
+            return packet
+        now_s = self._context.now_s
+        if isinstance(message, m.Beat | m.Hello):
+            sender.missed_us_s = min(sender.missed_us_s, now_s) if message.misses else math.inf
+        is_one_way = now_s > sender.missed_us_s + self._context.limits.silent_s
+        return None if is_one_way else packet  # which is no sign of life
 
     def _on_detoured(self, packet: m.Packet) -> m.Packet | None:
         message = packet.message

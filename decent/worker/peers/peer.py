@@ -75,13 +75,13 @@ class Peer:
     gone: bool = False  # it has stopped for good in this epoch
     linked_s: float = 0.0  # when a message has last come on its own link
     is_missed: bool = False  # on that link
-    misses_us: bool = False
+    missed_us_s: float = math.inf  # since when it says that it does not hear this worker there
     detour: tuple[int, ...] = ()  # the hops to it while the link is broken
 
     @property
     def has_link(self) -> bool:
         """Whether this worker and the peer hear each other directly."""
-        return not (self.is_missed or self.misses_us)
+        return not self.is_missed and self.missed_us_s == math.inf
 
     def on_direct_message(self, now_s: float) -> None:
         self.linked_s = now_s
@@ -121,7 +121,7 @@ class Peer:
         self.since_s = now_s
         self.heard_s = now_s
         self.answers.last_s = now_s
-        self.misses_us = False
+        self.missed_us_s = math.inf
         self.on_direct_message(now_s)
 
     def extend_timeouts(self, silence_s: float, now_s: float) -> None:

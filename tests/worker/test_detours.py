@@ -1,4 +1,4 @@
-"""The merge leaves out no worker that one neighbour takes for dead while another one hears it."""
+"""The merge leaves out no worker that is heard by some path."""
 
 from __future__ import annotations
 
@@ -65,5 +65,4 @@ def test_a_worker_that_all_miss_delays_nothing(schedule: Any) -> None:
 @all_methods
 def test_a_link_that_stays_cut_does_not_stop_the_merge(schedule: Any) -> None:
     c = run(schedule, [cut(1, 2, 3.0, math.inf)])
-    assert len(c.alive) == 2
-    assert {c.merges[me].among for me in c.alive} == {tuple(c.alive)}
+    assert [c.merges[me].among for me in range(3)] == [(0, 1, 2)] * 3

@@ -1,0 +1,50 @@
+"""Every rule of `checks` holds in the first drawn stories, and in those that once ended wrong."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.stories.checks import check, shorten
+from tests.stories.story import METHODS, Event, Story, draw
+
+PAIR = Story(0, "gossip", 2, "fast", steps=100, step_s=2.0)
+FOUR = replace(PAIR, workers=4, steps=70)
+SLOW = Story(0, "gossip", 4, "slow", steps=25, step_s=30.0)
+SLEEP = Event("sleep", (1,), 10, 160)
+
+NAMED = {
+    **{f"sleeper, {each}": replace(PAIR, method=each, events=(SLEEP,)) for each in METHODS},
+    "sleeper without a network": replace(
+        PAIR, method="all", events=(replace(SLEEP, offline_s=22),)
+    ),
+    "sleeper at the end": replace(PAIR, events=(Event("sleep", (1,), 10, 187),)),
+    "frozen process": replace(PAIR, events=(replace(SLEEP, kind="freeze"),)),
+    "outage after forty losses": replace(PAIR, past=40, events=(Event("split", (1,), 110, 20),)),
+    "two and two": replace(FOUR, method="all", events=(Event("split", (2, 3), 10, 100),)),
+    "split to the end": replace(FOUR, events=(Event("split", (2, 3), 10),)),
+    "broken link": replace(FOUR, method="all", events=(Event("cut", (0, 1), 10),)),
+    "one-way link": replace(FOUR, workers=8, steps=30, events=(Event("one-way", (0, 1), 10),)),
+    "short outage": replace(SLOW, events=(Event("split", (0,), 300, 45),)),
+    "late death in the merge": replace(SLOW, events=(Event("kill", (2,), 330, in_merge=True),)),
+    "return in the merge": replace(SLOW, events=(Event("sleep", (2,), 200, 60, in_merge=True),)),
+    "split in the merge": replace(SLOW, events=(Event("split", (2, 3), 150, 60, in_merge=True),)),
+    "slow download": replace(SLOW, method="local-sgd", events=(Event("restart", (1,), 100, 20),)),
+}
+
+
+def assert_holds(story: Story) -> None:
+    if problems := check(story):
+        shortened, problems = shorten(story, problems)
+        pytest.fail("\n".join([str(shortened), *problems]), pytrace=False)
+
+
+@pytest.mark.parametrize("name", NAMED)
+def test_a_named_story(name: str) -> None:
+    assert_holds(NAMED[name])
+
+
+@pytest.mark.parametrize("seed", range(50))
+def test_a_drawn_story(seed: int) -> None:
+    assert_holds(draw(seed))

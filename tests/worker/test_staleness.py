@@ -1,0 +1,98 @@
+"""Whose steps count when workers come back. Each worker's steps move a value of its own."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from decent.dynamics import Gossip
+from decent.schedule import Continuous, Everyone, Never, Poisson
+from decent.testing import Cluster, Fault, Limits, Network, Pace, cluster, cut, pause
+from decent.topology import Link, family
+from decent.worker import StepClock, Worker
+from decent.worker.codecs import Sign
+from decent.worker.wire.messages import Training
+
+STEPS = 200
+STEP = 0.001
+METHODS: dict[str, dict[str, Any]] = {
+    "gossip": {"schedule": Poisson(), "codec": Sign()},
+    "all": {"schedule": Continuous()},
+    "local-sgd": {"schedule": Everyone(5)},
+    "pairs": {"schedule": Poisson()},
+}
+all_methods = pytest.mark.parametrize("method", METHODS)
+
+
+def own_value(worker: Worker) -> None:
+    worker.slots.array[0, worker.me] += STEP
+
+
+def make(
+    n: int, faults: Sequence[Fault], learner: Callable[[Worker], None] = own_value, **options: Any
+) -> Cluster:
+    graph = family("complete", n, rate=4.0)
+    options = {"paces": [Pace(0.5)], "shares_progress": True} | options
+    return cluster(
+        graph, Gossip(), initial=np.ones((n, 8)), steps=STEPS, learner=learner, faults=faults,
+        network=Network(graph, Link(0.02)), limits=Limits(chunk=8), clock=StepClock, **options,
+    )  # fmt: skip
+
+
+def merged_steps(c: Cluster) -> np.ndarray[Any, Any]:
+    """Return how many steps the merged model has in each value."""
+    c.run(1000.0)
+    assert c.finished()
+    assert c.down == {}
+    return (c.merges[0].result - 1) / STEP
+
+
+@all_methods
+@pytest.mark.parametrize("apart", [{3}, {2, 3}], ids=["one and three", "two and two"])
+def test_groups_that_have_both_trained_count_by_their_work(method: str, apart: set[int]) -> None:
+    faults = [cut(i, j, 5.0, 80.0) for i in apart for j in {*range(4)} - apart]
+    steps = merged_steps(make(4, faults, **METHODS[method]))[:4]
+    # The default loses a part of the 30 steps in which it still counts on the other side.
+    np.testing.assert_allclose(steps, STEPS / 4, atol=9 if method == "all" else 5)
+
+
+@all_methods
+def test_a_slow_worker_that_is_connected_is_never_behind(method: str) -> None:
+    trace: list[dict[str, Any]] = []
+    c = make(3, [], paces=[Pace(0.1), Pace(0.1), Pace(3.0)], trace=trace, **METHODS[method])
+    for worker in c.workers.values():  # private data
+        worker.run_progress.training = Training(STEPS, data=1 + worker.me)
+    assert merged_steps(c)[2] > 0.3
+    assert [each for each in trace if each["event"] == "fault"] == []
+
+
+@all_methods
+def test_steps_at_an_old_learning_rate_reach_no_other_model(method: str) -> None:
+    """The woken script makes five more steps before it skips to the run's."""
+
+    def step(worker: Worker) -> None:
+        own_value(worker)
+        is_old = c.now_s > 60 and worker.run_progress.step < 50
+        worker.slots.array[0, 7] += is_old * STEP
+
+    def skip() -> None:
+        progress = c.workers[1].run_progress
+        ahead = c.workers[0].run_progress.step - progress.step
+        progress.training = replace(progress.training, ahead=ahead)
+
+    c = make(2, [pause(1, 5.0, 55.0)], step, **METHODS[method])
+    c._shares_progress = False
+    c.at(62.6, skip)
+    steps = merged_steps(c)
+    assert abs(steps[7]) < 0.6, "the merge of gossip rounds to half a step"
+    assert steps[1] > 20, "it counts again afterwards"
+
+
+@pytest.mark.parametrize(("asleep_s", "weight"), [(6.0, 0.5), (60.0, 0.0)])
+def test_a_single_merge_leaves_out_only_a_long_sleeper(asleep_s: float, weight: float) -> None:
+    c = make(2, [pause(1, 35.0, asleep_s)], schedule=Never())
+    assert merged_steps(c)[0] == pytest.approx((1 - weight) * STEPS)
