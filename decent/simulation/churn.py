@@ -9,7 +9,7 @@ from decent.simulation.cluster import ABSENT, Cluster
 
 
 class ChurnReplay:
-    """Applies `churn` to a new `cluster`, until its first worker has made all steps."""
+    """Applies `churn` to a new `cluster`, until its workers have the merged model."""
 
     def __init__(self, cluster: Cluster, churn: Churn) -> None:
         self.unused = len(churn.changes)
@@ -18,7 +18,7 @@ class ChurnReplay:
             cluster.at(change.at_s, partial(self._apply, change))
 
     def _apply(self, change: Change) -> None:
-        if self._cluster.merges:
+        if any(each.result is not None for each in self._cluster.merges.values()):
             return
         self.unused -= 1
         if change.joins:

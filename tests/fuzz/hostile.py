@@ -174,7 +174,7 @@ class Liar:
             "cut": 0,
             "standing": self.standing(),
             "path": self.path(),
-            "absences": choice([(0,) * n] * 9 + [counts()]),
+            "absences": choice([(0,) * n] * 9 + [counts()]) if kind is m.Status else 0,
             "catches_up": self.random.random() < 0.1,
             "content": m.Content(root, origin, number, previous, self._near(0, 0.9), code),
             "timing": choice([None, timing]),

@@ -6,6 +6,7 @@ Payloads for workers of the same run folder go through shared memory, everything
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -26,6 +27,7 @@ from decent.worker.context import MAX_TRACED_REFUSALS
 from decent.worker.wire import frames
 from decent.worker.wire import messages as m
 
+CLOSE_S = 5.0
 BATCH = 8
 """messages taken from one connection before the next one is read"""
 
@@ -115,6 +117,12 @@ class Network:
         return self._connections.check(self.worker, self._now())
 
     def close(self) -> None:
+        """Close all connections. After a loss of peers that can hang, so the wait is limited."""
+        thread = threading.Thread(target=self._close, daemon=True)
+        thread.start()
+        thread.join(CLOSE_S)
+
+    def _close(self) -> None:
         self._connections.close()
         self._sockets.close()
 

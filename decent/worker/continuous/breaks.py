@@ -102,9 +102,9 @@ class PeerOutages:
         here = self._left_out_here(status)
         return (len(there), here) < (len(here), there)
 
-    def is_still_absent(self, worker: int, status: m.Status | None) -> bool:
-        """Return whether this history has gone on without a peer, which has yet to follow it."""
-        return (status.absences[worker] if status else 0) < self.absences[worker]
+    @property
+    def own_absences(self) -> int:
+        return self.absences[self._context.me]
 
     def merge(self, status: m.Status) -> None:
         """Note the absences of a peer that has the same history."""
@@ -112,5 +112,7 @@ class PeerOutages:
 
     def adopt(self, status: m.Status) -> None:
         """Give up this history for that of a peer."""
+        own = self.own_absences
         self.absences = [*status.absences]
+        self.absences[self._context.me] = max(own, self.own_absences)
         self._lost.clear()

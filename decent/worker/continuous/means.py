@@ -340,7 +340,7 @@ class ContinuousMeans:
             return
         elif isinstance(message, m.Values):
             self.recovery.on_values(message, payload)
-        elif self._is_ignored(other):
+        elif other.is_ignored or self.context.is_peer_behind(message.src):
             return
         elif isinstance(message, m.Update):
             self._on_update(other, message, payload)
@@ -350,12 +350,6 @@ class ContinuousMeans:
             self.recovery.note_gaps()
             if self.replica.is_large:  # where that takes long, and messages are many
                 self._look_for_gaps_s = self.context.now_s + self.context.limits.beat_s
-
-    def _is_ignored(self, other: PeerState) -> bool:
-        """Return whether a peer's updates may be from another history, or from an old model."""
-        peer = other.peer.id
-        is_apart = other.is_ignored or self.replica.breaks.is_still_absent(peer, other.status)
-        return is_apart or self.context.is_peer_behind(peer)
 
     def _on_proposal(self, other: PeerState, proposal: m.Proposal, payload: Array) -> None:
         replica = self.replica
@@ -381,7 +375,8 @@ class ContinuousMeans:
             longest_s = min(update.timing.planned_s, self.context.limits.beat_s)
             self._pause_s = max(STATUS_S, longest_s)
         self._has_news = True
-        if not content.root or content.root != replica.history.root:
+        is_from_fork = update.absences < replica.breaks.absences[update.src]
+        if not content.root or content.root != replica.history.root or is_from_fork:
             return
         try:
             if content.origin >= replica.workers:

@@ -130,6 +130,7 @@ class Recovery:
         self._context.trace("catching up", peer=status.src)
         left_out = replica.breaks.left_out_by(status)
         self._adopt_history_of(status)
+        replica.breaks.absences[me] += 1  # so that peers ignore its updates that are still queued
         self.begin_catching_up()
         replica.held.parts.clear()
         replica.sums.of_block.clear()
@@ -276,7 +277,8 @@ class Recovery:
         history = self._replica.history
         if missing.root == history.root and missing.origin < self._replica.workers:
             for entry in history.updates_between(missing.origin, missing.first, missing.last):
-                self._context.send(missing.src, m.Update, entry.payload, content=entry.content)
+                fields = {"content": entry.content, "absences": self._replica.breaks.own_absences}
+                self._context.send(missing.src, m.Update, entry.payload, **fields)
 
     # the whole model
 

@@ -368,6 +368,8 @@ class Sender:
         The worker of an unchanged script may never make one: if it has no part of the batches, or
         has not begun by the time that the script needs the common model.
         """
+        if status.catches_up or self._context.is_peer_behind(status.src):
+            return False
         report = self._progress.reports.get(status.src)
         part = report.training.part if report else None
         if part is not None and not status.report.step:

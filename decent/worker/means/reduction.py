@@ -474,7 +474,7 @@ class TreeAllReduce:
             sorted({*below, *self.slow_edges(), *self.encoding.slow_edges()})[: m.MAX_REPORTS]
         )
         floor = self.context.staleness.floor(self.context.now_s)
-        terms = {
+        terms: dict[str, Any] = {
             "reference": reference,
             "floor": max([floor, *(each.floor for each in self._ready.values())]),
             "kept": min([self._kept, *(each.kept for each in self._ready.values())]),
@@ -640,7 +640,7 @@ class TreeAllReduce:
         if not self._kept:
             self.in_kept_chunks.clear()
         for child in self.children:
-            self._send(child, m.Begin, **self._terms | {"reference": reference})
+            self._send(child, m.Begin, None, **self._terms | {"reference": reference})
         if self._agreed and self.encoding.is_result:
             self._memory = self.vector
             self.total = 1.0

@@ -165,8 +165,13 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
             self._exclude(reduction, dead)
 
     def _send_dead_workers(self, to: int, reduction: TreeAllReduce) -> None:
-        fields = {"round": reduction.round, "dead": reduction.dead, "revision": reduction.revision}
-        self.context.send(to, m.DeadWorkers, **fields)
+        self.context.send(
+            to,
+            m.DeadWorkers,
+            round=reduction.round,
+            dead=reduction.dead,
+            revision=reduction.revision,
+        )
 
     def _store_early_message(self, message: m.ReduceMessage, payload: Array | None) -> None:
         """Buffer a message for an all-reduce that this worker has not started yet."""

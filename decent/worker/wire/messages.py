@@ -717,11 +717,13 @@ class Update(ContinuousMessage, frozen=True):
     """Integers to add to a piece of the common model, after the earlier updates of their origin.
 
     They are multiples of 2⁻²⁸, in the code of `continuous.sparse`, or of `continuous.dense` if the
-    `content` has bits in place of layers. With a `timing`, it measures the link.
+    `content` has bits in place of layers. With a `timing`, it measures the link. `absences` is the
+    sender's own number in its status. An update with a lower one is from a history that has ended.
     """
 
     content: Content
     timing: Timing | None = None
+    absences: Count = 0
 
 
 class Proposal(ContinuousMessage, frozen=True):
