@@ -407,6 +407,7 @@ class Worker:
             self.membership.on_sign_of_life(peer)
             self.membership.note_standing(message)
             may_wait = not (self.joining and isinstance(message, m.ContinuousMessage))
+            may_wait &= not self.reductions.started  # after which no checkpoint is taken
             if not (may_wait and self.checkpoints.defer(packet)):
                 self._handle_when_free(packet)
 
@@ -590,6 +591,7 @@ class Worker:
         if self.reductions.returned:
             steps = self.context.clock.steps
             self.context.trace("fault", what="this worker has restarted", steps=steps)
+            self.membership.beat_at_s = -math.inf  # a merge leaves out workers without a model
 
     def close(self, now_s: float) -> None:
         """End this worker, and complete its ledger."""

@@ -55,11 +55,18 @@ class Result(NamedTuple):
     """from a machine's start to its first step, on average"""
     failures: int
     """workers that have ended without being killed"""
+    merge_steps: float
+    """from the last step until a worker has the merged model"""
+    lost_in_merge: int
 
 
 def failures_every(steps_apart: float, workers: int, steps: int, seed: int) -> Churn:
-    """Return a trace in which a random worker fails at regular times, and starts again at once."""
-    victims = stream(seed, "failures").integers(workers, size=int(steps / steps_apart)).tolist()
+    """Return a trace in which a random worker fails at regular times, and starts again at once.
+
+    It lasts twice as long as the training, so it goes on during the merge.
+    """
+    count = int(2 * steps / steps_apart)
+    victims = stream(seed, "failures").integers(workers, size=count).tolist()
     changes = [
         Change(number * steps_apart * STEP_S, joins, worker)
         for number, worker in enumerate(victims, 1)
@@ -92,6 +99,7 @@ class ChurnedRun:
         self._start_s = start_s
         self._learners: dict[int, Learner] = {}
         self._made: dict[Worker, int] = {}  # steps
+        self._workers: list[Worker] = []  # all that were ever started
         self._joining_s: list[float] = []
         self._started_s: dict[int, float] = {}
         self._ended_s = 0.0
@@ -128,6 +136,7 @@ class ChurnedRun:
         )
         worker.run_progress.training = Training(config.steps)
         self._learners[me] = learner
+        self._workers.append(worker)
         if epoch:
             self._started_s[me] = self.cluster.now_s - self._start_s
         return worker
@@ -148,9 +157,13 @@ class ChurnedRun:
         self._ended_s = self.cluster.now_s
 
     def run(self) -> Result:
-        cluster = self.cluster.run(2 * STEP_S * self._config.steps + 1000)
+        until_s = 2 * STEP_S * self._config.steps + 1000
+        cluster = self.cluster.run(until_s, _has_result)
+        merge_s = cluster.now_s - self._ended_s
+        cluster.run(until_s)
         [model] = {cluster.merges[me].result.tobytes() for me in cluster.alive}
-        merged = [cluster.workers[me] for me in cluster.alive]
+        merged = [cluster.workers[me] for me in cluster.merges[cluster.alive[0]].among]
+        losses_s = [each.at_s - self._ended_s for each in self._churn.changes if not each.joins]
         useful = 0
         for worker, steps in self._made.items():
             unshared = worker.context.clock.steps - worker.context.stats.shared_steps
@@ -161,10 +174,14 @@ class ChurnedRun:
             useful * STEP_S / living_s,
             living_s / self._ended_s,
             fmean(self._joining_s or [0]) / STEP_S,
-            sum(
-                each.context.fatal is not None for each in {*self._made, *cluster.workers.values()}
-            ),
+            sum(each.context.fatal is not None for each in self._workers),
+            merge_s / STEP_S,
+            sum(0 < each < merge_s for each in losses_s),
         )
+
+
+def _has_result(cluster: Cluster) -> bool:
+    return any(each.result is not None for each in cluster.merges.values())
 
 
 class Links(Network):
@@ -212,12 +229,12 @@ def fail_regularly(steps: int = 200, seeds: Sequence[int] = (1, 2)) -> Iterator[
 
 
 def replay(traces: Sequence[Path]) -> Iterator[dict[str, Any]]:
-    """Yield a row for each trace, from its first line to its last."""
+    """Yield a row for each trace. The training ends ten steps before its last line."""
     for path in traces:
         churn = read_churn(path)
         changes = tuple(each._replace(at_s=each.at_s / COMPRESSION) for each in churn.changes)
         yield _row(
-            path.name, churn._replace(changes=changes), round(changes[-1].at_s / STEP_S) + 20, 1
+            path.name, churn._replace(changes=changes), round(changes[-1].at_s / STEP_S) - 10, 1
         )
 
 
@@ -231,6 +248,8 @@ def _row(name: str, churn: Churn, steps: int, seed: int) -> dict[str, Any]:
         "useful share": result.useful,
         "steps to join": result.joining_steps,
         "other failures": result.failures,
+        "steps to merge": result.merge_steps,
+        "lost meanwhile": result.lost_in_merge,
         "loss": result.loss,
         "without faults": _without_faults(machines, steps, seed),
         "all-reduce without faults": alone(steps, seed, machines),

@@ -11,8 +11,6 @@ from tests.stories.world import REUNION_S, STEP, Life, World
 
 FEW = 3
 """steps that may always be lost"""
-NOTICE_S = 20.0
-"""in which workers notice a loss. Until then, the default still gives the absent one its weight"""
 MOST_SOUGHT = 6
 """dead members that a worker looks for at a time: four, and two that its launcher has named"""
 SHORT_S = 300.0
@@ -79,7 +77,8 @@ def _training_stays(world: World) -> Iterator[str]:
             yield f"twice: the model of {_name(life)} was {life.ahead:.0f} steps ahead of the run"
     pace = (1 + 1 / story.slower) / 2 if not story.divided else 1.0
     faults = len(world.happened) + bool(story.past)
-    lost = few + faults * (few + NOTICE_S / story.step_s)
+    # Until a loss is noticed, the default still gives the absent worker its weight.
+    lost = few + faults * (few + world.limits.dead_s / story.step_s)
     for life in results:
         held = float(life.result.mean(dtype=float)) / STEP
         if not life.was_away and held < 0.97 * pace * life.trained - lost:

@@ -31,7 +31,7 @@ LAST_RATE = 0.2
 LARGE = {"chunk": GROUP, "gossip_piece": 4 * GROUP, "merges_whole": False}
 """On limited links, a model of 4,096 values gets the pieces of a large one."""
 CALM = {"beat_s": 2.5, "silent_s": 6.0, "retry_s": 5.0}
-SLOW = {"beat_s": 5.0, "silent_s": 11.0, "retry_s": 10.0, "retry_least_s": 4.0}
+SLOW = {"beat_s": 5.0, "silent_s": 11.0, "dead_s": 30.0, "retry_s": 10.0, "retry_least_s": 4.0}
 REUNION_S = 45.0
 """in which workers with a path between them find each other"""
 ENDED = "ended"
@@ -105,6 +105,7 @@ class World:
         self._first -= self._first.mean()
         self._present: dict[int, Life] = {}
         self._pauses = Counter[int]()
+        self._planned = sum(map(self.size_at, range(story.steps)))
         self.links = Links(self._topology, Link(0.04), story.seed, header_bytes=0)
         self.links.uplink_bps = bits and bits * self.values
         self.links.broken = Counter()
@@ -198,7 +199,7 @@ class World:
                 if self.story.method == "all" and life.result is None:  # without unsent changes
                     model = np.concatenate([values for _, values in worker.common_pieces()])
                 held = float(model.mean(dtype=float)) / STEP
-                life.peak = max(life.peak, held)
+                life.peak = min(max(life.peak, held), self._planned)
                 life.fall = max(life.fall, life.peak - held)
                 life.ahead = max(life.ahead, held - most)
             if self.story.past * PAST_S + 2 * self.limits.dead_s < cluster.now_s < self.merge_s:

@@ -44,6 +44,7 @@ NEWS = st.builds(
     m.News, st.sampled_from(m.Need), COUNTS, COUNTS, st.booleans(), COUNTS, st.tuples(MEMBERS)
 )
 FIELDS = {
+    m.Standing | None: st.none() | st.builds(m.Standing, COUNTS, COUNTS, st.booleans()),
     m.News | None: st.none() | NEWS,
     m.Pair | None: st.none() | st.tuples(COUNTS, COUNTS),
     m.Hops: st.integers(0, m.MAX_REPORTS),

@@ -126,8 +126,10 @@ class Sender:
     @property
     def effective_weight(self) -> float:
         """This worker's weight in the average; 0 without a current model, or with outliers."""
-        is_behind = self._context.staleness.is_behind or not self._replica.complete
-        return 0.0 if is_behind or self._replica.screen.dropped else self.weight
+        replica = self._replica
+        is_reading = not replica.complete and (replica.came_late or replica.catches_up)
+        is_behind = is_reading or self._context.staleness.is_behind
+        return 0.0 if is_behind or replica.screen.dropped else self.weight
 
     def weights(self) -> list[float]:
         """Return the weights of this worker and of the peers that are not dead."""

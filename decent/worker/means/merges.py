@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Protocol
 
 from decent.worker.means.meetings import Meetings
@@ -83,6 +84,7 @@ class FinalAllReduces(AllReduceRounds):
     """memory of the model's size that the driver lends to a meeting or to the final merge"""
     searches_until_s: float = -math.inf
     """the merge waits so long for dead members that are being looked for"""
+    _closes_at_s: float = math.inf
     _revision: int = 0
     _has_rival: bool = False  # a group that has left out this one, and that this one has left out
     _finished: set[int] = field(default_factory=set)  # workers that have closed without this one
@@ -94,7 +96,7 @@ class FinalAllReduces(AllReduceRounds):
     def _prepare(self, reduction: TreeAllReduce) -> None:
         reduction.revision = self._revision
         reduction.is_of_models = reduction.round == 0
-        reduction.may_close = lambda: not self._returned_to(reduction)
+        reduction.may_close = partial(self._may_close, reduction)
 
     # workers that are lost, and return
 
@@ -118,11 +120,21 @@ class FinalAllReduces(AllReduceRounds):
             return set()
         return {*filter(self.peers.is_there, {*reduction.dead} - self._unavailable_workers())}
 
+    def _may_close(self, reduction: TreeAllReduce) -> bool:
+        """Return whether to close, or to wait a while for returned workers to end their steps."""
+        now_s = self.context.now_s
+        if not self._returned_to(reduction) or self.context.staleness.is_behind:
+            return True
+        self._closes_at_s = min(self._closes_at_s, now_s + self.context.limits.start_s)
+        return now_s > self._closes_at_s
+
     def _take_back_returned(self) -> None:
         """Begin a revision if workers have returned, and that is due."""
         for reduction in self.values():
             returned = self._returned_to(reduction)
             if reduction.result is not None:
+                reports = self.meetings.progress.reports
+                returned = {k for k in returned if k not in reports or reports[k].ended}
                 is_due = reduction.parent is None and reduction.is_done_below
             else:
                 is_behind = self.context.is_peer_behind
@@ -137,6 +149,7 @@ class FinalAllReduces(AllReduceRounds):
     def _revise(self, revision: int) -> None:
         self._revision = min(revision, 2**52)
         self._has_rival = False
+        self._closes_at_s = math.inf
         dead = self._unavailable_workers()
         if 0 in self and self[0].result is None:
             dead |= self._joining_workers()
