@@ -191,8 +191,6 @@ class Stats(Checkpointed):
     """worker → the parts in which its change was far larger than the others', but counted"""
     outdated: list[int] = field(default_factory=list)  # workers that ended too early for the merge
     weightless: list[int] = field(default_factory=list)  # all workers that the merge has left out
-    unreached: list[int] = field(default_factory=list)
-    """workers that were not there for the merge, and are not known to have stopped"""
     members: list[tuple[float, int, int]] = field(default_factory=list)
     """the time, the run's step and the number of living workers, whenever that number changed"""
     groups: int = 1  # the most that a fixed graph has fallen into during training
@@ -202,6 +200,8 @@ class Stats(Checkpointed):
     stepping_s: float = 0.0  # of the steps after which it might have waited
     exchange_share: float = 0.0  # the expected wait for the nearest peer, as a share of a step
     skipped: Counter[str] = field(default_factory=Counter)  # reason → contacts that were skipped
+    unreached: list[int] = field(default_factory=list)
+    """workers that were not there for the merge, and are not known to have stopped"""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the counters by name."""

@@ -23,6 +23,8 @@ from decent.worker.wire.messages import Standing
 
 FEW = 2
 """steps that a model may always lack"""
+LAST_STEP = 2**53 - 1
+"""that a message can carry"""
 APART = 0.1
 """Groups that have both trained are averaged if one lacks at most this share of those steps."""
 BURST_S = 1.0
@@ -166,7 +168,7 @@ class Staleness:
         if gain > 0:
             self._gained.add(gain, now_s)
             beyond = max(0.0, gain - self.lag)
-            self._front += beyond
+            self._front = min(self._front + beyond, LAST_STEP)
             if self.lag:
                 self._change_lags(-gain)
         if self.is_behind and self._makes_old_steps:

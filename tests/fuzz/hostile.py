@@ -64,6 +64,7 @@ class Liar:
         }
         if payload is None:
             return Packet(kind(**fields))
+        fields["path"] = ()  # a payload that no decoder would accept must not be passed on
         right = self.random.random() < 0.95
         check = m.checksum(payload) if right else self.random.getrandbits(64)
         return Packet(kind(**fields), payload, check)
@@ -116,7 +117,8 @@ class Liar:
         """Return a detour, which may have loops, strangers, or no place for the victim."""
         workers = [self.victim.me, self.src, *range(4), *HUGE]
         path = self.random.choices(workers, k=self.random.choice([1, 2, 3, 3, 4, m.MAX_REPORTS]))
-        return self.random.choice([()] * 9 + [tuple(path)])
+        ending = (path[0], self.src, self.victim.me)
+        return self.random.choice([()] * 18 + [tuple(path), ending])
 
     def progress(self) -> m.Progress | None:
         """Return a report with extreme counts and speeds."""

@@ -69,6 +69,7 @@ FIELDS = {
         m.Terms, st.integers(0, 2) | st.tuples(LAYERS), DURATIONS, st.booleans(), COUNTS
     ),
     m.Count: COUNTS,
+    m.Count | None: st.none() | COUNTS,
     m.Known: st.integers(-1, 2**53 - 1),
     m.Check: st.integers(0, 2**64 - 1),
     m.Real: REALS,

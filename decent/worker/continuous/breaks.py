@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from decent.worker.context import Context
 from decent.worker.continuous.history import UpdateHistory
+from decent.worker.peers.members import LAST_VERSION
 from decent.worker.peers.peer import Peer
 from decent.worker.wire import messages as m
 
@@ -74,7 +75,10 @@ class PeerOutages:
     def on_update(self) -> None:
         """Note that the common model has gone on, while the lost peers were not counted."""
         while self._lost:
-            self.absences[self._lost.pop()] += 1
+            self.count_absence(self._lost.pop())
+
+    def count_absence(self, worker: int) -> None:
+        self.absences[worker] = min(self.absences[worker] + 1, LAST_VERSION)
 
     def on_status(self, status: m.Status) -> None:
         """End a peer's outage, because its status has arrived."""

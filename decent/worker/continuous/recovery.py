@@ -130,7 +130,7 @@ class Recovery:
         self._context.trace("catching up", peer=status.src)
         left_out = replica.breaks.left_out_by(status)
         self._adopt_history_of(status)
-        replica.breaks.absences[me] += 1  # so that peers ignore its updates that are still queued
+        replica.breaks.count_absence(me)  # so that peers ignore its updates that are still queued
         self.begin_catching_up()
         replica.held.parts.clear()
         replica.sums.of_block.clear()
@@ -218,7 +218,8 @@ class Recovery:
         patience_s = self._context.limits.retry_least_s
         if other is not None and other.status is not None and other.peer.state == "alive":
             patience_s += 2 * (other.status.round_s + other.round_trip_s)
-        return patience_s
+        limits = self._context.limits
+        return min(patience_s, 2 * limits.retry_most_s) if limits.probes else patience_s
 
     def _ask_for_updates(self, worker: int, origin: UpdatesFromWorker) -> None:
         origin.ask_at_s = math.inf

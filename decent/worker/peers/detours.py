@@ -11,6 +11,7 @@ which the copy has come, and all other messages follow.
 from __future__ import annotations
 
 import math
+from itertools import pairwise
 
 from msgspec.structs import replace
 
@@ -46,12 +47,14 @@ class Detours:
     def receive(self, packet: m.Packet) -> m.Packet | None:
         """Return the packet as its author has sent it; None if this worker is not to handle it."""
         message = packet.message
-        sender = self._peers.get(message.src)
+        sender = self._peers.get(message.src) if message.dst == self._context.me else None
         if sender is not None:
             sender.on_direct_message(self._context.now_s)
         if message.path:
-            is_unreadable = packet.damaged or isinstance(message, m.Look)
-            if sender is None or is_unreadable or len(message.path) < 3:
+            is_on_path = len(message.path) > 2 and (message.src, message.dst) in pairwise(
+                message.path
+            )
+            if sender is None or not is_on_path or packet.damaged or isinstance(message, m.Look):
                 return None
             return self._on_detoured(packet)
         if sender is None:
