@@ -15,8 +15,8 @@ MOST_SOUGHT = 6
 """dead members that a worker looks for at a time: four, and two that its launcher has named"""
 SHORT_S = 300.0
 """An outage is short if it ends within this time."""
-UNDER_WAY = 10
-"""chunks of a merge that a death may cost. The model has so few that most are under way at once"""
+UNDER_WAY = 6
+"""chunks of a merge that a death may cost"""
 MOST_EDGES = 7
 """vectors z of a gossiping worker"""
 

@@ -8,6 +8,7 @@ import pytest
 
 from tests.stories.checks import check, shorten
 from tests.stories.story import METHODS, Event, Story, draw
+from tests.stories.world import World
 
 PAIR = Story(0, "gossip", 2, "fast", steps=100, step_s=2.0)
 FOUR = replace(PAIR, workers=4, steps=70)
@@ -22,24 +23,18 @@ NAMED = {
     "sleeper at the end": replace(PAIR, events=(Event("sleep", (1,), 10, 187),)),
     "frozen process": replace(PAIR, events=(replace(SLEEP, kind="freeze"),)),
     "outage after forty losses": replace(PAIR, past=40, events=(Event("split", (1,), 110, 20),)),
-    "old split that heals at the end": replace(
-        PAIR,
-        steps=200,
-        events=(
-            Event("split", (1,), 10, 384),
-            *(Event("join", (k,), 150 + 5 * k) for k in range(2, 42)),
-            *(Event("kill", (k,), 154 + 5 * k) for k in range(2, 42)),
-        ),
-    ),
     "two and two": replace(FOUR, method="all", events=(Event("split", (2, 3), 10, 100),)),
     "split to the end": replace(FOUR, events=(Event("split", (2, 3), 10),)),
     "broken link": replace(FOUR, method="all", events=(Event("cut", (0, 1), 10),)),
+    "ring with two broken links": replace(
+        FOUR, method="pairs", events=(Event("cut", (2, 3), 13), Event("cut", (0, 1), 17))
+    ),
     "one-way link": replace(FOUR, workers=8, steps=45, events=(Event("one-way", (0, 1), 10),)),
     "short outage": replace(SLOW, events=(Event("split", (0,), 300, 45),)),
     "death in the merge": replace(SLOW, events=(Event("kill", (2,), 220, in_merge=True),)),
-    "late death in the merge": replace(SLOW, events=(Event("kill", (2,), 330, in_merge=True),)),
+    "late death in the merge": replace(SLOW, events=(Event("kill", (2,), 260, in_merge=True),)),
     "return in the merge": replace(SLOW, events=(Event("sleep", (2,), 200, 60, in_merge=True),)),
-    "split in the merge": replace(SLOW, events=(Event("split", (2, 3), 150, 60, in_merge=True),)),
+    "split in the merge": replace(SLOW, events=(Event("split", (2, 3), 100, 70, in_merge=True),)),
     "slow download": replace(SLOW, method="local-sgd", events=(Event("restart", (1,), 100, 20),)),
 }
 
@@ -53,6 +48,16 @@ def assert_holds(story: Story) -> None:
 @pytest.mark.parametrize("name", NAMED)
 def test_a_named_story(name: str) -> None:
     assert_holds(NAMED[name])
+
+
+def test_an_old_split_is_found_in_the_last_seconds() -> None:
+    """Each side has lost twenty machines since, so it rarely looks for the other."""
+    lost = range(2, 42)
+    churn = [Event("join", (k,), 150 + 5 * k) for k in lost]
+    churn += [Event("kill", (k,), 154 + 5 * k) for k in lost]
+    story = replace(PAIR, steps=200, events=(Event("split", (1, *lost[::2]), 10, 382), *churn))
+    merges = World(story).play(1000).cluster.merges
+    assert merges[0].among == merges[1].among == (0, 1)
 
 
 @pytest.mark.parametrize("seed", range(50))

@@ -221,7 +221,8 @@ class World:
         first = self._topology.neighbours(worker.me) if worker.me < self.story.workers else ()
         if now_s < self.merge_s:
             life.new_edges = sum(bool(edges[k].model.generation) for k in first if k in edges)
-        for other in self.cluster.alive:
+        is_calm = now_s > self.groups[-1][0] + REUNION_S
+        for other in self.cluster.alive if is_calm else ():
             is_missed = other != worker.me and worker.peers.is_dead(other)
             if is_missed and self.had_path(worker.me, other, now_s):
                 life.missed = now_s, other

@@ -56,6 +56,7 @@ class Detours:
             )
             if sender is None or not is_on_path or packet.damaged or isinstance(message, m.Look):
                 return None
+            sender.carried_s = self._context.now_s
             return self._on_detoured(packet)
         if sender is None:
             return packet

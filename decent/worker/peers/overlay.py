@@ -9,7 +9,7 @@ cuts an exchange between living workers short.
                among each other, because a model without weight would pass nothing on
     contacts   the neighbours from which it reads its first model; those in the tree of an open
                mean; the next groups, if a fixed graph has fallen apart; workers that its launcher
-               has found; and a few dead members at a time, so that a split heals
+               has found; those on a detour; and a few dead members at a time, so that a split heals
 """
 
 from __future__ import annotations
@@ -275,6 +275,8 @@ class Overlay:
             self._follow_members()
         needed = dict.fromkeys(self._events.peers_in_means(), Need.CONTACT)
         needed |= dict.fromkeys(members.absent.intersection(self._probed), Need.CONTACT)
+        lately_s = self._context.now_s - self._context.limits.dead_s
+        needed |= {k: Need.CONTACT for k, peer in peers.items() if peer.carried_s > lately_s}
         needed |= self._needed
         needed |= dict.fromkeys(self._events.peers_in_exchanges(), Need.EDGE)
         added = [self._add(worker) for worker in sorted({*needed, *self._callers} - peers.keys())]

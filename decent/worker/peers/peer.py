@@ -77,6 +77,7 @@ class Peer:
     is_missed: bool = False  # on that link
     missed_us_s: float = math.inf  # since when it says that it does not hear this worker there
     detour: tuple[int, ...] = ()  # the hops to it while the link is broken
+    carried_s: float = -math.inf  # when its link has last been a part of a detour
 
     @property
     def has_link(self) -> bool:
