@@ -19,8 +19,8 @@ from decent.worker.deferred import DeferredWork
 from decent.worker.handover import ModelCopyLag
 from decent.worker.instrument import Instrument
 from decent.worker.pace import StepClock
+from decent.worker.peers.staleness import Staleness
 from decent.worker.slots import Array
-from decent.worker.staleness import Staleness
 from decent.worker.stored_fields import Checkpointed
 from decent.worker.wire import messages as m
 

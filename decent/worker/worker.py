@@ -45,10 +45,10 @@ from decent.worker.peers.detours import Detours
 from decent.worker.peers.membership import Membership
 from decent.worker.peers.overlay import Overlay, graph_and_members
 from decent.worker.peers.peer import Peer, Peers
+from decent.worker.peers.staleness import Staleness
 from decent.worker.progress import ProgressTracker
 from decent.worker.setup import Driver, RunSettings
 from decent.worker.slots import Array, Slots
-from decent.worker.staleness import Staleness
 from decent.worker.step_wait import StepWait
 from decent.worker.wire import messages as m
 
@@ -102,6 +102,7 @@ class Worker:
         rates = topology.neighbours(founder)
         self._first_neighbours = [*rates]
         self._turn = 0
+        self._heals = settings.heals
         self._has_skipped_download = False
         contacts = Never() if isinstance(schedule, Continuous) else schedule
         view = View.of(topology, founder, settings.seed, settings.steps)
@@ -483,16 +484,29 @@ class Worker:
             return
         if self.context.history and self.agenda.next_time <= self.context.time:
             self.deferred.run("look", self.context.history.look, self.context.now_s)
-        for peer in self.agenda.due(self.context.time, self.progress, self.peers.suspended):
+        unusable = self.peers.suspended | self._cut_edges()
+        for peer in self.agenda.due(self.context.time, self.progress, unusable):
             if not self.meetings.is_open:
                 self._contact(peer)
+
+    def _cut_edges(self) -> set[int]:
+        """Return the living peers whose link is broken, if the graph is the user's own.
+
+        Such an edge rests, because exchanges on a detour would hide what a broken link does.
+        """
+        if self._heals:
+            return set()
+        return {k for k, peer in self.peers.items() if peer.state == "alive" and not peer.has_link}
 
     def _contact(self, peer: int) -> None:
         """Contact `peer`. If the schedule lacks the present neighbours, these take turns."""
         neighbours = self.peers.neighbours
         is_informed = bool(self.agenda.moment.readings.met)
         is_meant = peer in neighbours and (is_informed or neighbours == self._first_neighbours)
-        if peer == EVERYONE or is_meant:
+        if peer in self._cut_edges():
+            self.context.stats.skipped["peer silent"] += 1
+            self.context.note_contact(peer, "skipped")
+        elif peer == EVERYONE or is_meant:
             self.method.contact(peer)
         elif neighbours:
             self._turn += 1

@@ -33,6 +33,9 @@ NAMED = {
     "short outage": replace(SLOW, events=(Event("split", (0,), 300, 45),)),
     "death in the merge": replace(SLOW, events=(Event("kill", (2,), 220, in_merge=True),)),
     "late death in the merge": replace(SLOW, events=(Event("kill", (2,), 260, in_merge=True),)),
+    "death after the result": replace(
+        FOUR, seed=603, steps=151, step_s=1.0, events=(Event("kill", (1,), 0.889, in_merge=True),)
+    ),
     "return in the merge": replace(SLOW, events=(Event("sleep", (2,), 200, 60, in_merge=True),)),
     "split in the merge": replace(SLOW, events=(Event("split", (2, 3), 100, 70, in_merge=True),)),
     "slow download": replace(SLOW, method="local-sgd", events=(Event("restart", (1,), 100, 20),)),

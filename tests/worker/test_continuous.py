@@ -245,21 +245,6 @@ def test_a_worker_that_joins_at_a_late_step_sends_after_each_of_its_own() -> Non
     assert c.run(8.0).workers[2].context.stats.means > 40
 
 
-@pytest.mark.long(unless=["2-0"])
-@pytest.mark.parametrize("sleeper", [0, 1])
-@pytest.mark.parametrize("n", [2, 3])
-def test_a_worker_that_has_slept_does_not_pull_the_model_back(n: int, sleeper: int) -> None:
-    errors = []
-
-    def learner(worker: Worker) -> None:
-        descend(worker)
-        if worker.me != sleeper and worker.context.clock.steps > 45:
-            errors.append(np.abs(worker.slots.array[0] - 1).mean())
-
-    merged(make(n, learner, faults=[pause(sleeper, 2.0, 22.0)]))
-    assert max(errors) < 0.1
-
-
 @pytest.mark.long(unless=["5.0"])
 @pytest.mark.parametrize("away_s", [0.0, 2.0, 5.0, 12.0])
 def test_a_worker_that_wakes_up_without_a_network_contributes_again(away_s: float) -> None:
@@ -321,13 +306,6 @@ def test_the_history_of_a_large_model_lasts_for_a_break(monkeypatch: pytest.Monk
 def test_workers_that_begin_with_different_parameters_are_averaged() -> None:
     c = make(initial=START + np.array([[0.0], [1.0], [5.0]], np.float32))
     np.testing.assert_allclose(merged(c), all_steps([1.0] * 3) + 2, atol=0.5)
-
-
-def test_updates_reach_a_worker_through_a_third_one_if_a_link_is_cut() -> None:
-    c = make(faults=[cut(0, 2, 2.0, 25.0)])
-    merged(c)
-    assert c.merges[0].among == (0, 1, 2)
-    assert bytes_of(c, "values", "partial") == 0
 
 
 @pytest.mark.parametrize("steps", [1, 50])

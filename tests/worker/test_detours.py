@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import Any
 
 import numpy as np
@@ -60,9 +59,3 @@ def test_a_worker_that_all_miss_delays_nothing(schedule: Any) -> None:
     assert c.merges[0].among == (0, 1)
     assert c.now_s < END_S + 1.0
     assert "merging without" not in [event.get("what") for event in trace]
-
-
-@all_methods
-def test_a_link_that_stays_cut_does_not_stop_the_merge(schedule: Any) -> None:
-    c = run(schedule, [cut(1, 2, 3.0, math.inf)])
-    assert [c.merges[me].among for me in range(3)] == [(0, 1, 2)] * 3

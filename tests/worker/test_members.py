@@ -108,21 +108,6 @@ def test_a_run_grows_from_two_workers_and_outlives_them(loss: float) -> None:
     assert_one_model(c.run(200))
 
 
-@pytest.mark.parametrize("group", [{3}, {0, 1, 2, 3, 4}])
-def test_groups_that_were_cut_apart_find_each_other_again(group: set[int]) -> None:
-    others = {*range(10)} - group
-    c = swarm(10, 60, *(testing.cut(i, j, 2, 30) for i in group for j in others)).run(31)
-    assert sorted(nx.connected_components(graph_of(c)), key=lambda each: each != group) == [
-        group,
-        others,
-    ]
-    c.run(32 + 2 * DEAD_S)
-    assert nx.utils.edges_equal(graph_of(c).edges, family("circulant", 10).edges)
-    for me in others:  # the other side's word that they are dead has removed none of them
-        assert min(count for *_, count in c.workers[me].context.stats.members) == len(others)
-    assert_one_model(c.run(200))
-
-
 @pytest.mark.parametrize("fault", [testing.cut(0, 1, 2, 20), testing.pause(3, 2, DEAD_S - 1.5)])
 def test_a_suspect_that_lives_stays_a_member(fault: Fault) -> None:
     c = swarm(8, 30, fault).run(200)

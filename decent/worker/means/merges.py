@@ -87,10 +87,13 @@ class FinalAllReduces(AllReduceRounds):
     _closes_at_s: float = math.inf
     _revision: int = 0
     _has_rival: bool = False  # a group that has left out this one, and that this one has left out
+    _is_too_late: bool = False  # all others have closed without this worker
     _finished: set[int] = field(default_factory=set)  # workers that have closed without this one
 
     def join(self, round: int, vector: Array, weight: float) -> TreeAllReduce:
         """Contribute `vector` with `weight` to the final model merge or a later all-reduce."""
+        if self._is_too_late:
+            self._fail_excluded()
         return self.begin(round, vector, weight)
 
     def _prepare(self, reduction: TreeAllReduce) -> None:
@@ -188,18 +191,15 @@ class FinalAllReduces(AllReduceRounds):
 
     def _on_closed_without_us(self, close: m.Close) -> None:
         """Go on without the workers that have closed, unless no group is left to go on with."""
-        if 0 in self and close.src in self[0].dead:
+        if close.src in self._finished or (0 in self and close.src in self[0].dead):
             self._finished.add(close.src)
             return
         self._finished |= {*range(self.topology.n)} - {*close.dead}
         others = {*close.dead} - self._unavailable_workers() - {self.context.me}
-        is_alone = not any(map(self.peers.is_there, others))
         has_result = close.round in self and self[close.round].result is not None
-        if (is_alone or self.context.staleness.is_behind) and not has_result:
-            if self or self.returned:
-                self._fail_excluded()
-            else:  # which waits, so that the script can end its training
-                self._early[close.src, close.round] = close
+        self._is_too_late = not (has_result or any(map(self.peers.is_there, others)))
+        if self._is_too_late and (self or self.returned):  # otherwise it first ends its training
+            self._fail_excluded()
         super().exclude(self._finished)
 
     def _check_result(self, reduction: TreeAllReduce) -> None:

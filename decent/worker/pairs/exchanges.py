@@ -350,15 +350,18 @@ class Exchanges:
         self.context.stats.abandoned += 1
         self.context.note_contact(peer.id, "failed")
         in_flight = sorted(exchange.in_flight)
-        self.context.trace(
-            "collision" if reason.endswith(STARTED_AT_ONCE) else "fault",
-            what="exchange abandoned",
-            peer=peer.id,
-            seq=exchange.seq,
-            reason=reason,
-            mixed=exchange.mixed / self.slots.values,
-            in_flight=in_flight,
-        )
+        if reason.endswith(STARTED_AT_ONCE):
+            self.context.trace("skip", peer=peer.id, reason=STARTED_AT_ONCE)
+        else:
+            self.context.trace(
+                "fault",
+                what="exchange abandoned",
+                peer=peer.id,
+                seq=exchange.seq,
+                reason=reason,
+                mixed=exchange.mixed / self.slots.values,
+                in_flight=in_flight,
+            )
         self.context.instrument.on_abandoned(peer.id, peer.epoch, exchange.seq, in_flight, reason)
 
     def abandon_all(self, peer: Peer, reason: str) -> None:

@@ -371,9 +371,10 @@ class Membership:
                 self._on_death(peer)
             elif change:
                 self.events.on_silent(peer.id)
+        is_over = may_have_ended and all(each.closed for each in self.reductions.values())
+        if self.overlay is not None and not is_over:
+            self.overlay.check_silence()
         if not may_have_ended:
-            if self.overlay is not None:
-                self.overlay.check_silence()
             states = [self.peers[each].state for each in self.peers.neighbours]
             self.context.stats.silent = states.count("silent") + states.count("dead")
 

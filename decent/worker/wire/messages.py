@@ -318,7 +318,7 @@ class News(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Standing(NamedTuple):
-    """The step that the sender's model has `reached`, or −1 without one (see `worker.staleness`).
+    """The step that the sender's model has `reached`, or −1 without one (see `worker.peers.staleness`).
 
     A model below `floor` is behind that one.
     """
