@@ -24,6 +24,13 @@ NAMED = {
     "frozen process": replace(PAIR, events=(replace(SLEEP, kind="freeze"),)),
     "outage after forty losses": replace(PAIR, past=40, events=(Event("split", (1,), 110, 20),)),
     "two and two": replace(FOUR, method="all", events=(Event("split", (2, 3), 10, 100),)),
+    "three groups": replace(
+        FOUR,
+        method="all",
+        workers=6,
+        steps=57,
+        events=(Event("split", (1, 3, 5), 12, 36), Event("split", (0,), 28, 67)),
+    ),
     "split to the end": replace(FOUR, events=(Event("split", (2, 3), 10),)),
     "broken link": replace(FOUR, method="all", events=(Event("cut", (0, 1), 10),)),
     "ring with two broken links": replace(

@@ -42,8 +42,11 @@ class PeerOutages:
         self._context = context
         self._breaks: dict[int, PeerOutage] = {}
         self._lost: set[int] = set()  # since the latest update
-        self.absences = [0] * workers
-        """how often this history has gone on without each worker"""
+        self._own_forks = 0  # also in histories that this worker has given up
+        self.forks = [0] * workers
+        """a version vector: how often each worker has gone on without a peer, in this history"""
+        self.yields = 0
+        """how often this worker has given up its history"""
 
     def begin(self, peer: Peer, status: m.Status | None, rate: float | None) -> None:
         """Note that a peer counts as dead."""
@@ -74,49 +77,39 @@ class PeerOutages:
 
     def on_update(self) -> None:
         """Note that the common model has gone on, while the lost peers were not counted."""
-        while self._lost:
-            self.count_absence(self._lost.pop())
-
-    def count_absence(self, worker: int) -> None:
-        self.absences[worker] = min(self.absences[worker] + 1, LAST_VERSION)
+        if self._lost:
+            self._lost.clear()
+            me = self._context.me
+            self._own_forks = min(max(self._own_forks, self.forks[me]) + 1, LAST_VERSION)
+            self.forks[me] = self._own_forks
 
     def on_status(self, status: m.Status) -> None:
         """End a peer's outage, because its status has arrived."""
         self._breaks.pop(status.src, None)
         self._lost.discard(status.src)
 
-    def left_out_by(self, status: m.Status) -> list[int]:
-        """Return the workers that a peer's history has gone on without, unknown to this one."""
-        return [k for k, count in enumerate(status.absences) if count > self.absences[k]]
-
-    def _left_out_here(self, status: m.Status) -> list[int]:
-        return [k for k, count in enumerate(status.absences) if count < self.absences[k]]
+    def _sides(self, status: m.Status) -> tuple[list[int], list[int]]:
+        """Return the workers with forks that only this history has, and only that of a peer."""
+        pairs = [*enumerate(zip(self.forks, status.forks, strict=True))]
+        here = [worker for worker, (ours, theirs) in pairs if ours > theirs]
+        there = [worker for worker, (ours, theirs) in pairs if ours < theirs]
+        return here, there
 
     def has_forked(self, status: m.Status) -> bool:
-        """Return whether this history and a peer's have gone on without each other's workers."""
-        if status.absences == tuple(self.absences):
-            return False
-        there = self.left_out_by(status)
-        here = self._left_out_here(status)
-        return bool(there and here) and (self._context.me in there or status.src in here)
+        """Return whether this history and that of a peer, which were apart, have both gone on."""
+        return all(self._sides(status))
 
     def has_to_yield(self, status: m.Status) -> bool:
         """Return whether a peer's history counts, of two that have forked."""
-        there = self.left_out_by(status)
-        here = self._left_out_here(status)
-        return (len(there), here) < (len(here), there)
-
-    @property
-    def own_absences(self) -> int:
-        return self.absences[self._context.me]
+        here, there = self._sides(status)
+        return (len(here), there) < (len(there), here)
 
     def merge(self, status: m.Status) -> None:
-        """Note the absences of a peer that has the same history."""
-        self.absences = [*map(max, self.absences, status.absences)]
+        """Note the forks of a peer that has the same history."""
+        self.forks = [*map(max, self.forks, status.forks)]
 
     def adopt(self, status: m.Status) -> None:
         """Give up this history for that of a peer."""
-        own = self.own_absences
-        self.absences = [*status.absences]
-        self.absences[self._context.me] = max(own, self.own_absences)
+        self.forks = [*status.forks]
+        self.yields += 1
         self._lost.clear()

@@ -259,7 +259,9 @@ class ContinuousMeans:
             "recent": replica.screen.recent,
             "round_s": self.sender.round_s,
             "flushed": self.sender.flushed,
-            "absences": tuple(replica.breaks.absences),
+            "forks": tuple(replica.breaks.forks),
+            "yields": replica.breaks.yields,
+            "checks": history.model_version.checks if any(replica.breaks.forks) else (),
             "catches_up": replica.catches_up,
             "collects": self.sender.can_aggregate,
             "dropped": context.stats.left_out.get(str(context.me), 0),
@@ -271,13 +273,12 @@ class ContinuousMeans:
 
     def _on_status(self, other: PeerState, status: m.Status) -> None:
         before = other.status
-        lists = status.counts, status.forgotten, status.absences
+        lists = status.counts, status.forgotten, status.forks, status.checks or status.counts
         if any(len(each) != self.replica.workers for each in lists):
             self.context.refuse(f"a status of worker {status.src} for another number of workers")
             return
         if status.report.worker != status.src or (before and status.sent_s < before.sent_s):
             return
-        other.status = status
         self.replica.breaks.on_status(status)
         self.recovery.compare_histories(other, status, may_yield=not self._fixed)
         queued_s = other.meter.on_message(status.sent_s, self.context.now_s)
@@ -314,7 +315,7 @@ class ContinuousMeans:
         for worker in dead & others.keys():
             other = others[worker]
             self.replica.breaks.begin(other.peer, other.status, other.link.rate)
-            others[worker] = PeerState(other.peer)
+            others[worker] = PeerState(other.peer, is_ignored=True)
 
     def send_heartbeats(self) -> None:
         """Send nothing: all workers are neighbours, and hear each other anyway."""
@@ -375,7 +376,7 @@ class ContinuousMeans:
             longest_s = min(update.timing.planned_s, self.context.limits.beat_s)
             self._pause_s = max(STATUS_S, longest_s)
         self._has_news = True
-        is_from_fork = update.absences < replica.breaks.absences[update.src]
+        is_from_fork = other.status is not None and update.yields < other.status.yields
         if not content.root or content.root != replica.history.root or is_from_fork:
             return
         try:
@@ -551,7 +552,7 @@ class ContinuousMeans:
             "history": replica.history.state() if replica.complete else None,
             "common": replica.common.pieces if replica.complete else [],
             "dense pieces": replica.has_dense_pieces,
-            "absences": replica.breaks.absences,
+            "forks": replica.breaks.forks,
             "catches up": replica.catches_up,
             "usual": replica.screen.usual,
             "ratio": replica.step_size.ratio,
@@ -570,7 +571,7 @@ class ContinuousMeans:
         replica = self.replica
         self._begins = False
         replica.divide_model(state.get("dense pieces", False))
-        replica.breaks.absences = state.get("absences", replica.breaks.absences)
+        replica.breaks.forks = state.get("forks", replica.breaks.forks)
         if state.get("catches up"):
             self.recovery.begin_catching_up()
         replica.screen.usual = state["usual"]

@@ -115,9 +115,11 @@ class Outbox:
         if self.is_paced or not content.piece:
             timing = m.Timing(context.now_s, planned_s, rate)
         receivers = self._replica.live_peers
-        fields = {"content": content, "absences": self._replica.breaks.own_absences}
+        yields = self._replica.breaks.yields
         for other in receivers:
-            context.send(other.peer.id, m.Update, payload, timing=timing, **fields)
+            context.send(
+                other.peer.id, m.Update, payload, content=content, timing=timing, yields=yields
+            )
         self._reserve_uplink_time(len(receivers) * payload.nbytes, planned_s)
         self.sent_s[content.root, content.number] = context.now_s
         while len(self.sent_s) > len(self._replica.history.origins[context.me].kept):

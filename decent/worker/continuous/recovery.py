@@ -105,13 +105,15 @@ class Recovery:
     # after a break
 
     def compare_histories(self, other: PeerState, status: m.Status, may_yield: bool) -> None:
-        """Decide from a peer's status whether to ignore that peer, or to follow its history."""
+        """Decide from a peer's new status whether to ignore that peer, or to follow its history."""
+        was_apart = other.is_ignored or other.status is None or other.status.yields != status.yields
+        other.status = status
         replica = self._replica
         breaks = replica.breaks
         staleness = self._context.staleness
         is_behind = self._context.is_peer_behind(status.src)
         is_comparable = status.complete and replica.complete and status.root == replica.history.root
-        has_forked = is_comparable and breaks.has_forked(status)
+        has_forked = is_comparable and was_apart and breaks.has_forked(status)
         other.is_ignored = has_forked or (is_behind and status.complete)
         if is_behind or not is_comparable:
             return
@@ -128,19 +130,17 @@ class Recovery:
         replica = self._replica
         me = self._context.me
         self._context.trace("catching up", peer=status.src)
-        left_out = replica.breaks.left_out_by(status)
+        origins = range(replica.workers) if replica.breaks.has_forked(status) else [me]
         self._adopt_history_of(status)
-        replica.breaks.count_absence(me)  # so that peers ignore its updates that are still queued
         self.begin_catching_up()
         replica.held.parts.clear()
         replica.sums.of_block.clear()
         statuses = replica.statuses(same_root=True)
-        for worker in {me, *left_out}:
-            count = max(each.counts[worker] for each in [status, *statuses])
-            if count < replica.history.origins[worker].evicted_count:
+        for worker in origins:
+            source = max([status, *statuses], key=lambda each: each.counts[worker])
+            if not replica.take_back(worker, source):
                 replica.discard_common_model()
                 return
-            replica.take_back(worker, count)
 
     def begin_catching_up(self) -> None:
         """Keep the parameters apart until the common model has the peers' updates."""
@@ -278,7 +278,7 @@ class Recovery:
         history = self._replica.history
         if missing.root == history.root and missing.origin < self._replica.workers:
             for entry in history.updates_between(missing.origin, missing.first, missing.last):
-                fields = {"content": entry.content, "absences": self._replica.breaks.own_absences}
+                fields = {"content": entry.content, "yields": self._replica.breaks.yields}
                 self._context.send(missing.src, m.Update, entry.payload, **fields)
 
     # the whole model

@@ -226,13 +226,21 @@ class Replica:
         self.complete = False
         self.version += 1
 
-    def take_back(self, worker: int, count: int) -> None:
-        """Take the updates of `worker` after the first `count` out of the common model."""
+    def take_back(self, worker: int, status: m.Status) -> bool:
+        """Take the updates of `worker` that a peer lacks out of the common model.
+
+        Return False if they are not kept any more, or if the earlier ones differ too.
+        """
+        count = status.counts[worker]
+        if count < self.history.origins[worker].evicted_count:
+            return False
         while self.history.origins[worker].count > count:
             content, payload = self.history.remove_latest(worker)
             self.common.add(self._piece_of(content), self.decode(content, payload), sign=-1)
             self.context.keep_alive()
         self.version += 1
+        origin = self.history.origins[worker]
+        return origin.count < count or not status.checks or origin.check == status.checks[worker]
 
     def _piece_of(self, content: m.Content) -> int:
         is_collected = content.piece >= len(self.common.spans)

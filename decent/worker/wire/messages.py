@@ -318,9 +318,9 @@ class News(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Standing(NamedTuple):
-    """The step that the sender's model has `reached`, or −1 without one (see `worker.peers.staleness`).
+    """The step that the sender's model has `reached`, or −1 without one.
 
-    A model below `floor` is behind that one.
+    A model below `floor` is behind that one (see `peers.staleness`).
     """
 
     reached: Known
@@ -717,13 +717,13 @@ class Update(ContinuousMessage, frozen=True):
     """Integers to add to a piece of the common model, after the earlier updates of their origin.
 
     They are multiples of 2⁻²⁸, in the code of `continuous.sparse`, or of `continuous.dense` if the
-    `content` has bits in place of layers. With a `timing`, it measures the link. `absences` is the
-    sender's own number in its status. An update with a lower one is from a history that has ended.
+    `content` has bits in place of layers. With a `timing`, it measures the link. If it has
+    fewer `yields` than the sender's status, it is from a history that was given up.
     """
 
     content: Content
     timing: Timing | None = None
-    absences: Count = 0
+    yields: Count = 0
 
 
 class Proposal(ContinuousMessage, frozen=True):
@@ -745,8 +745,9 @@ class Status(ContinuousMessage, frozen=True):
     again. Its common model is not `complete` while it reads a peer's. `dropped` counts its changes
     that were left out, and `receipt` is about the addressee's latest update. `recent` is the size
     of its largest recent change. After the run's step `flushed` it has sent all that it will send
-    before its next step. If it `collects`, peers may send it proposals. `absences` says how often
-    its history has gone on without each worker. While it `catches_up`, it sends no updates.
+    before its next step. If it `collects`, peers may send it proposals. `forks` and `yields` tell
+    histories apart (see `continuous.breaks`). After a fork, `checks` are as in a `Mark`. While the
+    sender `catches_up`, it sends no updates.
     """
 
     sent_s: Seconds
@@ -765,7 +766,9 @@ class Status(ContinuousMessage, frozen=True):
     receipt: Receipt | None
     flushed: Count = 0
     collects: bool = False
-    absences: Counts = ()
+    forks: Counts = ()
+    yields: Count = 0
+    checks: Counts = ()
     catches_up: bool = False
 
 
