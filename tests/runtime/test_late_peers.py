@@ -28,7 +28,7 @@ def test_a_connected_peer_is_kept_although_it_was_reported() -> None:
     )
     endpoints = Mock(find=lambda peer: Endpoint(gone="it was not started"))
     connections = Connections(spec, Mock(), endpoints, Endpoint("tcp://127.0.0.1:5555"))
-    peers = {1: Peer(1, 0.0), 2: Peer(2, 0.0, epoch=0, state="alive", heard_s=5.0)}
+    peers = {1: Peer(1, 0.0), 2: Peer(2, 0.0, epoch=0, state="alive", linked_s=5.0)}
     worker = Mock(peers=peers, reductions=Mock(tree_neighbours={}), context=Mock(now_s=5.0))
     worker.overlay = None
     assert connections.check(worker, 5.0) == [ConnectionEvent(1, "gone", "it was not started")]
