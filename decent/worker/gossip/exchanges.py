@@ -41,8 +41,6 @@ KEPT_S = 600.0
 """for how long the z of a lost peer is kept, because a new one costs five to ten exchanges"""
 USUAL_EDGES = 4
 """of a worker in the default graph"""
-LEAD = 1e30
-"""the factor of a worker's weight in an exchange with a model that is behind"""
 
 
 @dataclass
@@ -321,16 +319,15 @@ class EdgeGossip:
 
     # one exchange
 
-    def _encode(self, edge: Edge, piece: int) -> bool:
+    def _encode(self, edge: Edge, piece: int, is_answer: bool = False) -> bool:
         """Make this end's half of a piece's next exchange; return False if it has diverged."""
         context = self.context
         model = edge.model
         context.before_use(model.z.chunks[piece][0], True)
         weight = 0.0 if context.staleness.is_behind else self._weight()
-        if context.is_peer_behind(edge.peer.id):
-            half = model.encode(piece, min(1e200, LEAD * weight), may_mix=weight > 0)
-        else:
-            half = model.encode(piece, weight)
+        # A peer that is behind answers with the weight 0. What it has sent earlier must not count.
+        is_risky = (is_answer or not weight) and context.is_peer_behind(edge.peer.id)
+        half = model.encode(piece, weight, may_mix=not is_risky)
         if half is None:
             context.fail_diverged()
             return False
@@ -411,7 +408,7 @@ class EdgeGossip:
             self.repair(edge.peer.id)
             return
         is_answer = state.sent is None
-        if is_answer and not self._encode(edge, piece):
+        if is_answer and not self._encode(edge, piece, is_answer):
             return
         self._measure_link(edge, message, payload.nbytes)
         if is_answer:
