@@ -26,6 +26,7 @@ from decent.worker.context import Context
 from decent.worker.flow import SendWindow
 from decent.worker.pairs.mixing import NOT_FINITE, ChunkMixer, PayloadOverwritten
 from decent.worker.peers.peer import EXCHANGE_FIELDS, Exchange, Peer, ReplyCache
+from decent.worker.peers.staleness import FEW
 from decent.worker.wire import messages as m
 
 STARTED_AT_ONCE = "both ends started at once"
@@ -170,8 +171,10 @@ class Exchanges:
         if self.open.get(peer.id) is not exchange or chunk not in exchange.in_flight:
             return
         flight = exchange.in_flight[chunk]
-        if flight.sent is None:  # perhaps the peer cannot read the shared memory
-            exchange.shared = False
+        # After a break, old values would pull the peer back. An exact reply does not refer to them.
+        is_old = self.context.time > exchange.started + FEW and self.context.limits.probes
+        if flight.sent is None or (is_old and self.mixing.is_exact):
+            exchange.shared = False  # perhaps the peer cannot read the shared memory
             flight.sent = self.mixing.encode_request(peer.id, chunk)
         self._send_request(peer, exchange, chunk)
 

@@ -48,7 +48,7 @@ class ChunkMixer(Checkpointed):
         self.meter = meter
         self.codec = codec
         self._dtype = slots.array.dtype
-        self._exact = codec.mixed_share == 1 and codec.sends_unchanged(self._dtype)
+        self.is_exact = codec.mixed_share == 1 and codec.sends_unchanged(self._dtype)
         """whether values are sent unchanged"""
         self._agreed: dict[int, dict[int, Array]] = {}  # peer → chunk → values
         self._difference = np.empty(min(slots.chunk, slots.values), self._dtype)
@@ -58,7 +58,7 @@ class ChunkMixer(Checkpointed):
 
     def shares_memory_with(self, peer: int) -> bool:
         """Return whether `peer` can read our parameters in shared memory, so that none are sent."""
-        return self._exact and self.slots.sends_parameters and self.context.local_peers.sees(peer)
+        return self.is_exact and self.slots.sends_parameters and self.context.local_peers.sees(peer)
 
     def encode_request(self, peer: int, chunk: int) -> EncodedChunk:
         """Return our encoded values of `chunk`, to start an exchange with `peer`."""
@@ -92,12 +92,12 @@ class ChunkMixer(Checkpointed):
         chunk = request.chunk
         size = self.slots.size(chunk)
         self.context.before_use(chunk, True)
-        if isinstance(request, m.Look) and not (self._exact and self.slots.sends_parameters):
+        if isinstance(request, m.Look) and not (self.is_exact and self.slots.sends_parameters):
             raise ProtocolError(
                 "the peer wants its parameters to be read in shared memory, "
                 "but this exchange does not send parameters"
             )
-        if self._exact:
+        if self.is_exact:
             theirs = self.codec.decode_message(payload, size, self._dtype)
             live = EncodedChunk(self.slots.message(chunk, self.context.time))
             difference = self._payload_buffer(peer, chunk, answer=True)
@@ -123,7 +123,7 @@ class ChunkMixer(Checkpointed):
         assert isinstance(reply, m.Reply)
         assert payload is not None
         size = self.slots.size(reply.chunk)
-        if self._exact:  # the payload is the difference that the peer has mixed
+        if self.is_exact:  # the payload is the difference that the peer has mixed
             sent = as_values(payload, size, self._dtype)
             if packet.check is not None and not self.codec.clip:  # nothing will change it
                 return self._mix_chunk(packet, sent, lambda block, out: None, mix, ours, sign=-1.0)
@@ -223,7 +223,7 @@ class ChunkMixer(Checkpointed):
         """Return a chunk's values for sending. They are copied unless the codec will copy them."""
         if not self.codec.sends_unchanged(self._dtype, self.slots.size(chunk)):
             return self.slots.message(chunk, self.context.time)
-        out = self._payload_buffer(peer, chunk, answer=False) if self._exact else None
+        out = self._payload_buffer(peer, chunk, answer=False) if self.is_exact else None
         return self.slots.snapshot(chunk, self.context.time, out)
 
     def _payload_buffer(self, peer: int, chunk: int, answer: bool) -> Array:
