@@ -161,6 +161,8 @@ class ChurnedRun:
         cluster = self.cluster.run(until_s, _has_result)
         merge_s = cluster.now_s - self._ended_s
         cluster.run(until_s)
+        if waiting := [me for me in cluster.alive if cluster.merges[me].result is None]:
+            raise TimeoutError(f"workers {waiting} have no merged model after {until_s:g} s")
         [model] = {cluster.merges[me].result.tobytes() for me in cluster.alive}
         merged = [cluster.workers[me] for me in cluster.merges[cluster.alive[0]].among]
         losses_s = [each.at_s - self._ended_s for each in self._churn.changes if not each.joins]
