@@ -55,7 +55,7 @@ POLL_S = 0.1
 
 @dataclass
 class Outcome:
-    """What the survivors of one run have saved, and when the faults happened."""
+    """The measurements of one run: loss, saved models and the times of the faults."""
 
     loss: float
     """of the worst saved model"""

@@ -1,4 +1,4 @@
-"""What a summary says if the merge went without workers that may still be running."""
+"""Tests of the warning that unreachable workers may have merged a second model."""
 
 from __future__ import annotations
 

@@ -124,7 +124,7 @@ class Replica:
 
     @property
     def can_send(self) -> bool:
-        """Whether the difference to the common model is something to give to the others."""
+        """True if this worker has the whole model and is not behind, so it may send updates."""
         return self.complete and not (self.catches_up or self.context.staleness.is_behind)
 
     def statuses(self, same_root: bool = False) -> list[m.Status]:

@@ -278,12 +278,12 @@ class TreeAllReduce:
 
     @property
     def has_means(self) -> bool:
-        """Whether some chunks are finished."""
+        """True if this worker has the mean of at least one chunk."""
         return bool(self._have)
 
     @property
     def is_done_below(self) -> bool:
-        """Whether this worker and its subtree have the result."""
+        """True if this worker has every chunk, and each child has reported that it is done."""
         return len(self._have) == self.chunks and len(self._done) == len(self.children)
 
     @property

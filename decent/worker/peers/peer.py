@@ -81,7 +81,7 @@ class Peer:
 
     @property
     def has_link(self) -> bool:
-        """Whether this worker and the peer hear each other directly."""
+        """True if messages arrive in both directions without going through another worker."""
         return not self.is_missed and self.missed_us_s == math.inf
 
     def on_direct_message(self, now_s: float) -> None:
