@@ -18,6 +18,7 @@ from typing import Any, Protocol
 from decent.worker.means.meetings import Meetings
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.means.reductions import AllReduceRounds
+from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 
@@ -89,11 +90,14 @@ class FinalAllReduces(AllReduceRounds):
     _has_rival: bool = False  # a group that has left out this one, and that this one has left out
     _is_too_late: bool = False  # all others have closed without this worker
     _finished: set[int] = field(default_factory=set)  # workers that have closed without this one
+    _epochs: dict[int, int] = field(default_factory=dict)  # of the members, when the merge began
 
     def join(self, round: int, vector: Array, weight: float) -> TreeAllReduce:
         """Contribute `vector` with `weight` to the final model merge or a later all-reduce."""
         if self._is_too_late:
             self._fail_excluded()
+        if self.peers.members and not self:
+            self._epochs = {k: each.record.epoch for k, each in self.peers.members.entries.items()}
         return self.begin(round, vector, weight)
 
     def _prepare(self, reduction: TreeAllReduce) -> None:
@@ -126,7 +130,7 @@ class FinalAllReduces(AllReduceRounds):
     def _may_close(self, reduction: TreeAllReduce) -> bool:
         """Return whether to close, or to wait a while for returned workers to end their steps."""
         now_s = self.context.now_s
-        if not self._returned_to(reduction) or self.context.staleness.is_behind:
+        if not self._returned_to(reduction) or reduction.has_only_stale_models:
             return True
         self._closes_at_s = min(self._closes_at_s, now_s + self.context.limits.start_s)
         return now_s > self._closes_at_s
@@ -142,12 +146,17 @@ class FinalAllReduces(AllReduceRounds):
             else:
                 is_behind = self.context.is_peer_behind
                 returned = {k for k in returned & self.peers.keys() if not is_behind(k)}
-                is_worse = self._has_rival or self.context.staleness.is_behind
-                is_due = is_worse or not reduction.has_means
+                is_worse = self._has_rival or self._is_group_behind(reduction)
+                is_due = reduction.offered > 0 and (is_worse or not reduction.has_means)
             if returned and is_due:
                 self.context.trace("fault", what="merging again with", back=sorted(returned))
                 self._revise(self._revision + 1)
                 return
+
+    def _is_group_behind(self, reduction: TreeAllReduce) -> bool:
+        """Return True if this model is behind, and so are those of all peers in its merge."""
+        others = self.peers.keys() - {*reduction.dead}
+        return self.context.staleness.is_behind and all(map(self.context.is_peer_behind, others))
 
     def _revise(self, revision: int) -> None:
         self._revision = min(revision, 2**52)
@@ -297,6 +306,11 @@ class FinalAllReduces(AllReduceRounds):
         for reduction in self.values():
             if not reduction.closed:
                 self._exclude(reduction, dead)
+
+    def on_restarted(self, peer: Peer) -> None:
+        """Go on without a `peer` whose contribution is lost, unless it had restarted before."""
+        if self and self._epochs.get(peer.id, -1) <= peer.epoch:
+            self.exclude({peer.id})
 
     def tell_excluded(self, peer: int) -> None:
         """If a merge has begun without `peer`, tell it so."""

@@ -24,7 +24,7 @@ finished, and sends its chunks in order so that few others are under way.
 
 Workers also end with the same result if one dies while it is sent. A worker that has the whole
 result keeps it, contributes nothing to later trees, and says so (`Held`). The other workers of such
-a tree ask for this result (`Fetch`) and forward it.
+a tree ask for this result (`Fetch`), and forward each chunk as it arrives.
 """
 
 from __future__ import annotations
@@ -287,6 +287,11 @@ class TreeAllReduce:
         return len(self._have) == self.chunks and len(self._done) == len(self.children)
 
     @property
+    def _offers_result(self) -> bool:
+        """True if this worker has the result of an earlier tree, or is fetching it."""
+        return self._from_earlier_tree or self._source is not None
+
+    @property
     def _expected_result(self) -> tuple[tuple[int, ...], bool]:
         """Identifies the awaited result: (excluded workers, whether a peer already holds it)."""
         return self._result_dead, self._source is not None
@@ -317,6 +322,11 @@ class TreeAllReduce:
         Every worker has to learn this.
         """
         return self.total == 0
+
+    @property
+    def has_only_stale_models(self) -> bool:
+        """True if all models in the result were behind, as their tiny total weight shows."""
+        return self.is_behind and (self.total or 0.0) < self.offered * STALE_WEIGHT**0.5
 
     def peers(self) -> list[int]:
         """Return the neighbours in the tree."""
@@ -449,11 +459,12 @@ class TreeAllReduce:
 
     def _send_progress(self) -> None:
         """Tell the neighbours in the tree how far this worker is."""
-        if self._from_earlier_tree:
+        if self._offers_result:
             for peer in self.peers():
-                self._send(peer, m.Held, of=self._result_dead)
-        elif self._source is not None:
-            self._send(self._source, m.Fetch, kept=self._kept)
+                if peer == self._source:
+                    self._send(peer, m.Fetch, kept=self._kept)
+                else:
+                    self._send(peer, m.Held, of=self._result_dead)
         elif not self._begun and len(self._ready) == len(self.children):
             self._on_subtree_ready()
         if self.is_done_below:
@@ -569,9 +580,10 @@ class TreeAllReduce:
                     self._keep_chunks(0)
                 self._fetched_of = message.of
                 self._expect_result(message.of, message.src)
-            case m.Fetch() if self._from_earlier_tree and message.src not in self._fetching:
+            case m.Fetch() if self._offers_result and message.src not in self._fetching:
                 self._fetching.add(message.src)
-                self._stream_to(message.src).queue.extend(range(message.kept, self.chunks))
+                lacking = sorted(chunk for chunk in self._have if chunk >= message.kept)
+                self._stream_to(message.src).queue.extend(lacking)
             case m.Done():
                 self._done.add(message.src)
                 return True

@@ -188,8 +188,7 @@ class Method(ABC):
         self.exchanges.forget(peer.id)
         self.means.exclude({peer.id})
         self.meetings.exclude({peer.id})
-        if self.reductions:  # what it contributed before the restart is lost
-            self.reductions.exclude({peer.id})
+        self.reductions.on_restarted(peer)
 
     def on_silent(self, worker: int) -> None:
         self.means.on_silence(worker)
