@@ -115,7 +115,9 @@ class ParameterDownload:
         return 0 < members.count - len(joining) <= sum(each < self.context.me for each in joining)
 
     def _can_send(self, worker: int) -> bool:
-        return self._has_model(worker) and not self.context.is_peer_behind(worker)
+        """In gossip any model will do, because a newcomer has no weight until it has caught up."""
+        is_usable = self.from_all or not self.context.is_peer_behind(worker)
+        return is_usable and self._has_model(worker)
 
     def _has_model(self, worker: int) -> bool:
         members = self.peers.members
