@@ -346,6 +346,16 @@ def test_the_only_worker_that_has_trained_waits_in_a_mean_but_counts_in_the_merg
     assert not screening.find_excluded_from_merge(reports).leaves_out(1)
 
 
+@pytest.mark.parametrize(("change", "held"), [(0.1, ()), (3.0, (0,))])
+def test_a_late_first_report_with_a_write_waits_only_if_it_is_larger_than_usual(
+    change: float, held: tuple[int, ...]
+) -> None:
+    """A script that constrains its weights writes after each step, and has replaced nothing."""
+    late = m.Report(0, 7, change, written=True)
+    prompt = m.Report(1, 7, 0.0, usual=0.2, degree=m.Degree.SLIGHT)
+    assert screening.find_excluded_from_mean([late, prompt]).held == held
+
+
 def test_the_reports_of_any_number_of_workers_fit_into_a_message() -> None:
     most = 2**32 - 1
     reports = [

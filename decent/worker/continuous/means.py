@@ -296,9 +296,10 @@ class ContinuousMeans:
         if has_both and status.root == history.root and not lacks_too_much:
             self.context.stats.exchanged_s[str(status.src)] = round(self.context.now_s, 3)
         self._has_news |= self.replica.screen.holds  # it may decide what this worker does
-        # A peer that holds a change waits for this worker's report. Tasks still answer at the next
-        # heartbeat, because their recordings have to replay message by message.
-        if status.report.held_at is not None and self._progress.training.part is not None:
+        # A new peer, or one that holds a change, waits for this worker's status. Tasks still answer
+        # at the next heartbeat, because their recordings have to replay message by message.
+        is_waiting = before is None or status.report.held_at is not None
+        if is_waiting and self._progress.training.part is not None:
             self._has_news = True
 
     def _forget_updates(self) -> None:

@@ -143,7 +143,10 @@ def _find_uneven_writes(reports: Sequence[Report]) -> tuple[list[Report], list[R
     A mean of both would have neither the old values nor the new ones. So the smaller side waits:
     return the writers that have to be held, and the others that are outdated.
     """
-    writers = [each for each in reports if has_replaced_values(each)]
+    # A first report may have many steps of a script that constrains its weights after each.
+    usual = max(each.usual for each in reports)
+    unusual = [each for each in reports if each.usual or each.change > usual]
+    writers = [*filter(has_replaced_values, unusual)]
     if not writers:
         return [], []
     step = min(each.step if each.held_at is None else each.held_at for each in writers)
