@@ -14,6 +14,7 @@ from cli.conftest import decent
 from decent.files.writing import read_json
 from decent.launcher.rendezvous import RendezvousAddress
 from decent.transport.configured import WHOLE_MERGE_BYTES
+from real.learner import START, STRIDE
 from real.runs import Command, Project, Run
 
 pytestmark = pytest.mark.real
@@ -43,7 +44,8 @@ with own.gossip:
     own.learn(0)
     own.learn(1)
     own.end_together()
-    own.lesson = 2  # only what is sent after the last step has this
+    # The last step changes few values, and by most. So they are sent first, however slow the link.
+    own.loss = lambda: -100 * own.rows[2, own.me, :4].sum()
     own.step()
 say(total=own.rows.double().sum().item())
 """
@@ -69,8 +71,9 @@ def test_hosts_end_with_the_common_model_if_it_is_too_large_to_send(
         run = run_of(project, host)
         run.check_merged(range(3))
         assert run.files.merged.read_bytes() == first.files.merged.read_bytes()
-        for lesson in range(3):
+        for lesson in range(2):
             run.check_learned(lesson, range(3))
+        assert merged[2, :, :4].min() - START > 100 * STRIDE / 8  # the last step of each worker
         machines = [(each["name"], each["state"]) for each in run.summary["machines"]]
         assert machines == [("host-0", "done"), ("host-1", "done")]
         assert all(each["exchanges"]["means"] for each in run.summary["workers"])
