@@ -200,6 +200,9 @@ class World:
                     model = np.concatenate([values for _, values in worker.common_pieces()])
                 held = float(model.mean(dtype=float)) / STEP
                 life.peak = min(max(life.peak, held), self._planned)
+                is_reading = self.story.method == "all" and not worker.means.replica.complete
+                if is_reading and life.was_away:
+                    life.peak = 0.0  # its own parameters stand in for the model that it reads
                 life.fall = max(life.fall, life.peak - held)
                 life.ahead = max(life.ahead, held - most)
             if self.story.past * PAST_S + 2 * self.limits.dead_s < cluster.now_s < self.merge_s:
