@@ -362,7 +362,8 @@ class Membership:
                 self.greet(peer)
         may_have_ended = self.reductions.complete  # then silence is no fault
         for peer in self._watched_peers():
-            change = peer.check_silence(self.context.now_s, self.context.limits)
+            is_late = self.reductions.returned
+            change = peer.check_silence(self.context.now_s, self.context.limits, is_late)
             if change and not may_have_ended:
                 self.context.trace("fault", what=f"peer {change}", peer=peer.id)
             if change == "dead" and peer.doubt and not peer.has_sent_hello:

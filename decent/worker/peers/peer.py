@@ -140,10 +140,14 @@ class Peer:
             self.state = "alive"
         return was_silent
 
-    def check_silence(self, now_s: float, limits: Limits) -> State | None:
-        """Mark the peer as silent or dead after a timeout. Return its new state, or None."""
+    def check_silence(self, now_s: float, limits: Limits, is_late: bool = False) -> State | None:
+        """Mark the peer as silent or dead after a timeout. Return its new state, or None.
+
+        A worker that `is_late` doubts the link also to a peer that it has never heard.
+        """
         before = self.state
-        self.is_missed |= before != "expected" and now_s - self.linked_s > limits.silent_s
+        has_started = is_late or before != "expected"
+        self.is_missed |= has_started and now_s - self.linked_s > limits.silent_s
         if self.has_link:
             self.detour = ()
         if before == "dead":
