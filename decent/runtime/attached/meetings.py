@@ -186,6 +186,8 @@ class ModelSyncPoints:
         """
         start_s = reached_s = flowed_s = time.perf_counter()
         patience_s = self._flush_timeout_s + ANSWER_S
+        # Survivors agree on the updates of a dying peer only once they have noticed its silence.
+        noticing_s = Limits.silent_s if overtime_s else 0.0
         exchanged = self._session.exchanged_bytes
         with Reminder(here().me, here().report) as reminder:
             while not self._has_waited and self._session.met_step != self._step:
@@ -195,7 +197,7 @@ class ModelSyncPoints:
                 if self._session.exchanged_bytes != exchanged:
                     exchanged = self._session.exchanged_bytes
                     flowed_s = min(now_s, reached_s + overtime_s)
-                if now_s > max(reached_s, flowed_s) + patience_s:
+                if now_s > max(reached_s, flowed_s) + patience_s + noticing_s:
                     break
                 time.sleep(POLL_S)
         self._has_waited = True

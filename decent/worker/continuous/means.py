@@ -418,12 +418,15 @@ class ContinuousMeans:
     def synchronised_step(self) -> int:
         """The current step if all workers' updates up to that step are applied here, else 0.
 
-        A peer that is further need not flush, and one without samples has nothing to send.
+        A peer that is further need not flush, and one without samples has nothing to send. The
+        last updates of a lost worker may have reached only some peers, which pass them on.
         """
         step = self._progress.step
         replica = self.replica
         if self.sender.flushed != step or not replica.can_send:
             return 0
+        counts = replica.history.counts
+        absent = [k for k, other in replica.others.items() if other.peer.state != "alive"]
         for other in replica.live_peers:
             status = other.status
             report = self._progress.reports.get(other.peer.id)
@@ -436,7 +439,8 @@ class ContinuousMeans:
             if not trains or status.steps + report.training.ahead > step:
                 continue
             has_sent = status.flushed >= step or status.stage >= m.Stage.SENT
-            if not has_sent or status.counts[status.src] > replica.history.counts[status.src]:
+            origins = [status.src, *absent]
+            if not has_sent or any(status.counts[k] > counts[k] for k in origins):
                 return 0
         return step
 
