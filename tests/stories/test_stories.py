@@ -70,6 +70,6 @@ def test_an_old_split_is_found_in_the_last_seconds() -> None:
     assert merges[0].among == merges[1].among == (0, 1)
 
 
-@pytest.mark.parametrize("seed", [*range(40), 1100, 3042])
+@pytest.mark.parametrize("seed", [*range(40), 1100, 3042, 3071])
 def test_a_drawn_story(seed: int) -> None:
     assert_holds(draw(seed))

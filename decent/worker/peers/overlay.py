@@ -33,7 +33,7 @@ NEWS_S = 0.1
 NEWS_BYTES = 3000
 """of the records in a heartbeat, unless a single one is larger"""
 PROBED = 4
-"""dead members that a worker tries to reach at a time"""
+"""dead members that a worker tries to reach at a time. Half of them are the latest losses"""
 SEARCHED = 32
 """Before the merge, the living workers divide the dead ones if there are more than so many."""
 
@@ -230,7 +230,9 @@ class Overlay:
             del self._found_until_s[worker]
             members.moved.add(self._context.me)
         if now_s >= self._probed_until_s:
-            self._probe(sorted(members.lost_s, key=self._urgency, reverse=True)[:PROBED])
+            latest = sorted(members.lost_s, key=members.lost_s.__getitem__)[-PROBED // 2 :]
+            others = sorted(members.lost_s.keys() - latest, key=self._urgency, reverse=True)
+            self._probe([*latest, *others][:PROBED])
 
     def _urgency(self, worker: int) -> tuple[float, float]:
         """Return a key by which a dead member is tried the more often, the later it was lost."""
