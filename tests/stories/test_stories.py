@@ -70,6 +70,15 @@ def test_an_old_split_is_found_in_the_last_seconds() -> None:
     assert merges[0].among == merges[1].among == (0, 1)
 
 
-@pytest.mark.parametrize("seed", [*range(40), 1100, 3042, 3071])
+def test_a_member_that_is_behind_neither_restarts_the_merge_nor_closes_it_early() -> None:
+    """Worker 0 wakes just before the end, and is the root. Worker 2 returns during the merge."""
+    events = Event("sleep", (0,), 100, 600), Event("sleep", (2,), 300, 60, in_merge=True)
+    world = World(replace(SLOW, events=events)).play(3000)
+    merges = world.cluster.merges.values()
+    assert {each.among for each in merges} == {(0, 1, 3)}
+    assert len({each.result.tobytes() for each in merges}) == 1
+
+
+@pytest.mark.parametrize("seed", [*range(40), 1100, 3042, 3071, 3136])
 def test_a_drawn_story(seed: int) -> None:
     assert_holds(draw(seed))

@@ -178,6 +178,8 @@ class WholeModels(Method):
             self.reductions.receive(message, payload)
         elif not self.reductions.started:
             self.meetings.receive(message, payload)
+        elif not isinstance(message, m.Close):  # a worker that has returned would wait for ever
+            self.context.send(message.src, m.Close, round=message.round, dead=message.dead)
 
     def depart(self, departure: Departure, within_s: float) -> None:
         would_spoil = self.is_left_out or self.context.staleness.is_behind
