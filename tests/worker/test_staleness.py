@@ -15,7 +15,7 @@ from decent.testing import Cluster, Fault, Limits, Network, Pace, cluster, cut, 
 from decent.topology import Link, family
 from decent.worker import StepClock, Worker
 from decent.worker.codecs import Sign
-from decent.worker.wire.messages import Training
+from decent.worker.wire.messages import Part, Training
 
 STEPS = 200
 STEP = 0.001
@@ -96,3 +96,22 @@ def test_steps_at_an_old_learning_rate_reach_no_other_model(method: str) -> None
 def test_a_single_merge_leaves_out_only_a_long_sleeper(asleep_s: float, weight: float) -> None:
     c = make(2, [pause(1, 35.0, asleep_s)], schedule=Never())
     assert merged_steps(c)[0] == pytest.approx((1 - weight) * STEPS)
+
+
+def test_survivors_meet_with_the_same_updates_of_a_worker_that_has_died() -> None:
+    """The last updates of worker 2 reach only worker 0."""
+    c = make(3, [], schedule=Continuous(), paces=[Pace(20.0), Pace(20.0), Pace(19.0)])
+    for worker in c.workers.values():
+        worker.run_progress.training = Training(STEPS, part=Part(1 / 3))
+    c.run(37.9).network.cut.add(frozenset((1, 2)))
+    c.run(38.5).kill(2)
+    survivors = [c.workers[0], c.workers[1]]
+    c.run(40.01)
+    for worker in survivors:
+        worker.means.sender.flush(0.5)
+    models = []
+    for worker in reversed(survivors):
+        c.run(50.0, until=lambda _, worker=worker: worker.synchronised_step == 2)
+        assert worker.synchronised_step == 2
+        models.append(np.concatenate([values for _, values in worker.common_pieces()]))
+    np.testing.assert_array_equal(*models)
