@@ -37,7 +37,7 @@ class SlowSession:
 
 @pytest.mark.parametrize("after_pass", [False, True])
 @pytest.mark.parametrize(
-    ("flows_s", "met_s", "ends_s"), [(80, 80, 80), (70, math.inf, 72), (math.inf, math.inf, 124)]
+    ("flows_s", "met_s", "ends_s"), [(80, 80, 80), (70, math.inf, 75), (math.inf, math.inf, 127)]
 )
 def test_a_test_waits_while_updates_flow_but_no_longer_than_training_took(
     flows_s: float, met_s: float, ends_s: float, after_pass: bool, monkeypatch: pytest.MonkeyPatch
