@@ -72,10 +72,10 @@ with decent.Gossip(model, optimizer) as gossip:
         time.sleep(0.05)
         heard = int((model["rows"][:, 0] > 1.05).sum())
         if not marked(f"{world.me}-hears-{heard}"):
-            mark(f"{world.me}-hears-{heard}")
             if world.me == 1:
                 with gossip.averaged():
                     say(averaged=model["rows"][:, 0].tolist())
+            mark(f"{world.me}-hears-{heard}")  # the test may stop the run at once
 """
 
 
