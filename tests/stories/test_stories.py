@@ -79,6 +79,6 @@ def test_a_member_that_is_behind_neither_restarts_the_merge_nor_closes_it_early(
     assert len({each.result.tobytes() for each in merges}) == 1
 
 
-@pytest.mark.parametrize("seed", [*range(40), 1100, 3042, 3071, 3136])
+@pytest.mark.parametrize("seed", [*range(40), 1100, 3042, 3071, 3136, 4913])
 def test_a_drawn_story(seed: int) -> None:
     assert_holds(draw(seed))

@@ -293,6 +293,8 @@ class Overlay:
                 self._update_edge(peer, contact)
             if not (contact.ours or contact.theirs):
                 dropped.append(peers.remove(peer.id))
+                if not self._spreads_progress:  # so no newer report would replace it
+                    self._progress.reports.pop(peer.id, None)
         peers.neighbours = sorted(k for k in self._edges if self._needed.get(k) is Need.EDGE)
         return added, dropped
 
