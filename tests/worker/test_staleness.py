@@ -115,3 +115,11 @@ def test_survivors_meet_with_the_same_updates_of_a_worker_that_has_died() -> Non
         assert worker.synchronised_step == 2
         models.append(np.concatenate([values for _, values in worker.common_pieces()]))
     np.testing.assert_array_equal(*models)
+
+
+@pytest.mark.parametrize("asleep_at_s", [0.3, 0.8, 2.3])
+def test_a_sleep_in_the_first_steps_does_not_make_a_round_as_long(asleep_at_s: float) -> None:
+    """A round's updates are paced over its length, and the worker sends nothing else meanwhile."""
+    c = make(2, [pause(1, asleep_at_s, 30.0)], schedule=Continuous())
+    rounds_s = [c.run(30 + k / 4).workers[1].means.sender.round_s for k in range(60)]
+    assert max(rounds_s) < Limits.dead_s / 3

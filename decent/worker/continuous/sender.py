@@ -600,8 +600,9 @@ class Sender:
         steps = 1 if self.is_hurrying else min(steps, 2 * self._planned_steps)
         self._planned_steps = steps
         seconds = max(least_s, steps * step_s)
-        if self._was_timed:  # one step that has included an evaluation says little about the next
-            seconds = min(seconds, 1.5 * self.round_s)
+        # One step that has included an evaluation or a sleep says little about the next.
+        if self._was_timed or context.was_suspended:
+            seconds = min(seconds, 1.5 * (self.round_s or least_s))
         self._was_timed = bool(context.clock.step_s)
         if self.ending:
             seconds = max(least_s, min(END_ROUND_S, self.round_s))
