@@ -50,7 +50,7 @@ def take_turn(world: World) -> None:
 
 
 def meet(kind: type[ModelSyncPoints]) -> None:
-    session = Mock(met_step=0, exchanged_bytes=0, silence_s=1.0)
+    session = Mock(met_step=0, exchanged_bytes=0, limits=Limits())
     points = kind(session, Mock(learnable=[torch.zeros(3)]), [], lambda: [0])
     points.after_step(7)
     points.sync_with_peers(saves=True, is_likely=True)

@@ -187,7 +187,7 @@ class ModelSyncPoints:
         start_s = reached_s = flowed_s = time.perf_counter()
         patience_s = self._flush_timeout_s + ANSWER_S
         # Survivors agree on the updates of a dying peer only once they have noticed its silence.
-        noticing_s = Limits.silent_s if overtime_s else 0.0
+        noticing_s = self._session.limits.silent_s if overtime_s else 0.0
         exchanged = self._session.exchanged_bytes
         with Reminder(here().me, here().report) as reminder:
             while not self._has_waited and self._session.met_step != self._step:
@@ -242,6 +242,7 @@ class MeansOnDemand(ModelSyncPoints):
         """
         session = self._session
         session.meet()
+        patience_s = session.limits.dead_s + session.limits.silent_s + ANSWER_S
         stalled_s = 0.0
         start_s = reached_s = flowed_s = time.perf_counter()
         exchanged = session.exchanged_bytes
@@ -255,7 +256,7 @@ class MeansOnDemand(ModelSyncPoints):
                     if now_s > max(reached_s, flowed_s) + ANSWER_S:
                         stalled_s += now_s - max(reached_s, flowed_s)
                     flowed_s = now_s
-                if now_s > max(reached_s, flowed_s) + session.silence_s + ANSWER_S:
+                if now_s > max(reached_s, flowed_s) + patience_s:
                     break
                 time.sleep(POLL_S)
         return reached_s - start_s + stalled_s

@@ -51,7 +51,7 @@ from decent.schedule import Continuous
 from decent.system.resources import cores
 from decent.topology import Topology
 from decent.transport import configured
-from decent.worker import CheckpointSpan
+from decent.worker import CheckpointSpan, Limits
 from decent.worker.continuous.sender import MUCH_UNSENT
 from decent.worker.ledger.probes import RandomProjections, StepMeter
 from decent.worker.memos import ReceivedMemo
@@ -584,9 +584,9 @@ class PeerSession(Session):
         return self._is_continuous
 
     @property
-    def silence_s(self) -> float:
-        """The longest time for which the communicator waits for a silent peer."""
-        return self._spec.settings.limits.dead_s + self._spec.settings.limits.silent_s
+    def limits(self) -> Limits:
+        """The communicator's timeouts and sizes."""
+        return self._spec.settings.limits
 
     def meet(self) -> None:
         """Start to compute the mean of all models after the present step (see `Worker.meet`)."""
