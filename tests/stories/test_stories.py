@@ -6,6 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from decent.worker.peers.membership import Membership
+from decent.worker.wire.messages import Hello
 from tests.stories.checks import check, shorten
 from tests.stories.story import METHODS, Event, Story, draw
 from tests.stories.world import World
@@ -77,6 +79,22 @@ def test_a_member_that_is_behind_neither_restarts_the_merge_nor_closes_it_early(
     merges = world.cluster.merges.values()
     assert {each.among for each in merges} == {(0, 1, 3)}
     assert len({each.result.tobytes() for each in merges}) == 1
+
+
+def test_news_of_an_old_restart_leave_nobody_out_of_the_merge(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Worker 2 has read of the restart in the list, but is greeted only when it merges."""
+    on_hello = Membership.on_hello
+
+    def greet_late(self: Membership, hello: Hello) -> None:
+        if self.reductions or (hello.src, hello.epoch, hello.dst) != (3, 1, 2):
+            on_hello(self, hello)
+
+    monkeypatch.setattr(Membership, "on_hello", greet_late)
+    story = replace(FOUR, workers=6, steps=30, events=(Event("restart", (3,), 50, 2),))
+    merges = World(story).play(600).cluster.merges.values()
+    assert {(each.among, each.revision) for each in merges} == {((0, 1, 2, 3, 4, 5), 0)}
 
 
 @pytest.mark.parametrize("seed", [*range(40), 1100, 3042, 3071, 3136, 4913])
