@@ -266,7 +266,8 @@ class ContinuousMeans:
             "collects": self.sender.can_aggregate,
             "dropped": context.stats.left_out.get(str(context.me), 0),
         }
-        for other in replica.others.values():
+        # A dead peer gets none. It could adopt forks that this worker goes on with (see `breaks`).
+        for other in replica.peers_not_dead:
             if other.peer.is_handshake_complete and not other.peer.gone:
                 context.send(other.peer.id, m.Status, receipt=other.meter.receipt, **fields)
         self._forget_updates()
