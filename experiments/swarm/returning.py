@@ -2,6 +2,9 @@
 
 The same run is made twice: the sleeper returns in one, and never in the other. Its return must not
 make the model worse, and all survivors have to save the same model.
+
+The hosts wait for each other at the start, because who begins first changes the loss by several
+per cent. So they also expect four at the end, and exit with an error that names the lost ones.
 """
 
 from __future__ import annotations
@@ -60,7 +63,7 @@ class Outcome:
     loss: float
     """of the worst saved model"""
     survivors: int
-    exited_well: int
+    saved: int
     different_models: int
     healed_at_step: int
     death_to_save_s: float
@@ -88,7 +91,7 @@ def compare(method: str, seed: int, home: Path) -> Row:
         "without it": gone.loss,
         "ratio": back.loss / gone.loss,
         "the script alone": run_alone(seed, home / "alone"),
-        "survivors that exited 0": ", ".join(f"{x.exited_well} of {x.survivors}" for x in both),
+        "survivors that saved": ", ".join(f"{x.saved} of {x.survivors}" for x in both),
         "different saved models": ", ".join(str(x.different_models) for x in both),
         "healed at step": ", ".join(str(x.healed_at_step) for x in both),
         "from death to saving, s": ", ".join(f"{x.death_to_save_s:.0f}" for x in both),
@@ -133,18 +136,17 @@ def run_hosts(method: str, seed: int, home: Path, returns: bool) -> Outcome:
         died_at = time.time()
         fleet.wait_until(lambda: None not in fleet.exit_codes())
         fleet.note("all have ended")
-        codes = fleet.exit_codes()
         command_s = fleet.elapsed_s()
     files = [fleet.folders[me] / student.SAVED for me in fleet.awake]
     files = [each for each in files if each.exists()]
-    if len(files) < codes.count(0) or not files:
+    if not files:
         raise RuntimeError(f"survivors have saved no model: see {home}")
     models = [torch.load(each) for each in files]
     traces = home.glob("host-*/run/workers/*/trace.jsonl")
     return Outcome(
         loss=max(_held_out_loss(each, seed) for each in models),
-        survivors=len(codes),
-        exited_well=codes.count(0),
+        survivors=len(fleet.awake),
+        saved=len(files),
         different_models=len({_as_bytes(each) for each in models}),
         healed_at_step=healed_at_step,
         death_to_save_s=min(each.stat().st_mtime for each in files) - died_at,
@@ -167,7 +169,7 @@ class Fleet:
 
     def start(self, arguments: list[str]) -> None:
         """Give every host the same command, which ends with these `arguments`."""
-        command = [sys.executable, "-m", "decent", "worker", "-n", str(HOSTS), "--min-workers", "1"]
+        command = [sys.executable, "-m", "decent", "worker", "-n", str(HOSTS)]
         command += ["--rendezvous", f"{{first}}:{uplinks.RENDEZVOUS_PORT}", "--name", "host-{me}"]
         command += ["-o", "run", *arguments]
         environment = os.environ | {
