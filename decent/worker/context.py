@@ -226,7 +226,7 @@ class Context:
     deferred: DeferredWork = field(default_factory=DeferredWork)
     cut: int = 0  # index of the latest checkpoint (see `checkpoint`)
     is_leaving: bool = False  # on purpose, before the merge
-    was_suspended: bool = False  # so the time of a step may include a sleep
+    woke_s: float = -math.inf  # from the latest sleep that its peers have noticed
     greetings: int = 0  # how often a peer was met or has restarted
     probed_s: dict[tuple[int, bool], float] = field(default_factory=dict)
     """by peer and `Probe.for_receipts`, when the latest answered probe was sent"""

@@ -159,6 +159,7 @@ class ContinuousMeans:
     def poll(self) -> None:
         """Send the updates, retransmission requests and status messages that are due."""
         if not (self._fixed or self._expects_restored):
+            self._count_sleep_as_outage()
             self.recovery.poll()
             if self.replica.screen.holds and self.replica.complete and self._has_news:
                 self.context.deferred.run("judge", self._recheck_held_changes, self.context.now_s)
@@ -179,6 +180,21 @@ class ContinuousMeans:
         return min(
             self._next_status_s(), self._held_due_s, self.sender.next_s(), self.recovery.next_s()
         )
+
+    def _count_sleep_as_outage(self) -> None:
+        """Go on without the peers that take this worker for dead, because it has slept.
+
+        They are not dead here yet. But they count their steps in full, so the histories fork.
+        """
+        context = self.context
+        dead_s = context.limits.dead_s
+        if context.now_s > context.woke_s + dead_s:
+            return
+        for other in self.replica.peers_not_dead:
+            is_overdue = other.status_s < min(context.woke_s, context.now_s - dead_s)
+            if is_overdue and other.status is not None and not other.is_ignored:
+                other.is_ignored = True
+                self.replica.breaks.begin(other.peer, other.status, other.link.rate)
 
     @property
     def _held_due_s(self) -> float:

@@ -601,7 +601,7 @@ class Sender:
         self._planned_steps = steps
         seconds = max(least_s, steps * step_s)
         # One step that has included an evaluation or a sleep says little about the next.
-        if self._was_timed or context.was_suspended:
+        if self._was_timed or context.woke_s > -math.inf:
             seconds = min(seconds, 1.5 * (self.round_s or least_s))
         self._was_timed = bool(context.clock.step_s)
         if self.ending:

@@ -204,7 +204,8 @@ class Membership:
         if late_s < 0:
             return False
         if self.context.limits.stall_s < late_s < math.inf:
-            self.context.was_suspended |= late_s > self.context.limits.silent_s
+            if late_s > self.context.limits.silent_s:
+                self.context.woke_s = now_s
             for peer in self._watched_peers():
                 peer.extend_timeouts(late_s, now_s)
             if self.overlay is not None:
