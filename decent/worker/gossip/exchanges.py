@@ -125,7 +125,7 @@ class EdgeGossip:
         self._turns = [each for each in self._turns if each is not edge]
         self._generations[peer] = edge.model.generation
         self.context.stats.abandoned += bool(edge.stream.in_flight)
-        if may_return and any(piece.distances for piece in edge.model.pieces):
+        if may_return and any(each.distance is None for each in edge.model.pieces):
             self.kept[peer] = edge, self.context.now_s + KEPT_S
 
     def _free_kept_edges(self, room: int) -> None:
