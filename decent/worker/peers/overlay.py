@@ -33,7 +33,7 @@ NEWS_S = 0.1
 NEWS_BYTES = 3000
 """of the records in a heartbeat, unless a single one is larger"""
 PROBED = 4
-"""dead members that a worker tries to reach at a time. Half of them are the latest losses"""
+"""dead members that a worker tries to reach at a time. Half of them were heard last"""
 SEARCHED = 32
 """Before the merge, the living workers divide the dead ones if there are more than so many."""
 
@@ -65,6 +65,7 @@ class Contact:
     restarted_at: int = 0  # the change after which its present process was met
     has_gap: bool = False  # in what was heard
     suspected_s: float = -math.inf
+    heard_s: float = -math.inf
 
 
 class Overlay:
@@ -155,6 +156,7 @@ class Overlay:
     def hear(self, worker: int, news: News) -> None:
         """Take a peer's news. Peers and edges only change in `update`, as they may be in use."""
         contact = self._contacts[worker]
+        contact.heard_s = self._context.now_s
         self._is_due |= contact.theirs != news.need
         contact.theirs = news.need
         if news.repeat_after is not None:
@@ -230,9 +232,13 @@ class Overlay:
             del self._found_until_s[worker]
             members.moved.add(self._context.me)
         if now_s >= self._probed_until_s:
-            latest = sorted(members.lost_s, key=members.lost_s.__getitem__)[-PROBED // 2 :]
+            latest = sorted(members.lost_s, key=self._recency)[-PROBED // 2 :]
             others = sorted(members.lost_s.keys() - latest, key=self._urgency, reverse=True)
             self._probe([*latest, *others][:PROBED])
+
+    def _recency(self, worker: int) -> tuple[float, float]:
+        """Return when a dead member was last heard here, and when it was given up."""
+        return self._contacts[worker].heard_s, self.members.lost_s[worker]
 
     def _urgency(self, worker: int) -> tuple[float, float]:
         """Return a key by which a dead member is tried the more often, the later it was lost."""
@@ -293,10 +299,17 @@ class Overlay:
                 self._update_edge(peer, contact)
             if not (contact.ours or contact.theirs):
                 dropped.append(peers.remove(peer.id))
-                if not self._spreads_progress:  # so no newer report would replace it
-                    self._progress.reports.pop(peer.id, None)
+                self._review_report(peer.id)
         peers.neighbours = sorted(k for k in self._edges if self._needed.get(k) is Need.EDGE)
         return added, dropped
+
+    def _review_report(self, worker: int) -> None:
+        """Keep no report of a former peer by which it would seem to train for ever."""
+        record = self.members.record_of(worker)
+        if not self._spreads_progress:
+            self._progress.reports.pop(worker, None)
+        elif record.progress is not None and record.progress.ended:  # which `hear` has passed over
+            self._progress.on_report(worker, record.progress, record.cut <= self._context.cut)
 
     def _add(self, worker: int) -> Peer:
         peer = self._peers.add(worker, self._context.now_s)
