@@ -97,6 +97,9 @@ def test_news_of_an_old_restart_leave_nobody_out_of_the_merge(
     assert {(each.among, each.revision) for each in merges} == {((0, 1, 2, 3, 4, 5), 0)}
 
 
-@pytest.mark.parametrize("seed", [*range(40), 1100, 3042, 3071, 3136, 4913, 5668])
+ONCE_WRONG = 1100, 3042, 3071, 3136, 4913, 5668, 6394, 6554, 6718, 6853, 6933
+
+
+@pytest.mark.parametrize("seed", [*range(40), *ONCE_WRONG])
 def test_a_drawn_story(seed: int) -> None:
     assert_holds(draw(seed))

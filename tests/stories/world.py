@@ -105,6 +105,7 @@ class World:
         self._first -= self._first.mean()
         self._present: dict[int, Life] = {}
         self._pauses = Counter[int]()
+        self._awake_s = defaultdict[int, float](float)
         self._planned = sum(map(self.size_at, range(story.steps)))
         self.links = Links(self._topology, Link(0.04), story.seed, header_bytes=0)
         self.links.uplink_bps = bits and bits * self.values
@@ -205,7 +206,7 @@ class World:
                     life.peak = 0.0  # its own parameters stand in for the model that it reads
                 life.fall = max(life.fall, life.peak - held)
                 life.ahead = max(life.ahead, held - most)
-            if self.story.past * PAST_S + 2 * self.limits.dead_s < cluster.now_s < self.merge_s:
+            if self._has_noticed_past(me) and cluster.now_s < self.merge_s:
                 gossip = vars(worker.exchanges)
                 edges = len(gossip.get("edges", ())) + len(gossip.get("kept", ()))
                 life.edges = max(life.edges, edges)
@@ -216,6 +217,13 @@ class World:
                 life.ended_s = cluster.now_s
                 self._kill(me, ENDED)
         cluster.at(cluster.now_s + min(5.0, self.story.step_s), self._watch)
+
+    def _has_noticed_past(self, me: int) -> bool:
+        """Return whether a worker has been awake for long enough since the past machines died."""
+        now_s = self.cluster.now_s
+        if me in self.cluster.paused and self.story.past:
+            self._awake_s[me] = now_s
+        return now_s > max(self.story.past * PAST_S, self._awake_s[me]) + 2 * self.limits.dead_s
 
     def _watch_peers(self, life: Life) -> None:
         worker = life.worker
