@@ -200,7 +200,9 @@ class World:
                 if self.story.method == "all" and life.result is None:  # without unsent changes
                     model = np.concatenate([values for _, values in worker.common_pieces()])
                 held = float(model.mean(dtype=float)) / STEP
-                life.peak = min(max(life.peak, held), self._planned)
+                # While the default catches up, `held` includes changes that it has yet to send.
+                if not (self.story.method == "all" and worker.means.replica.catches_up):
+                    life.peak = min(max(life.peak, held), self._planned)
                 is_reading = self.story.method == "all" and not worker.means.replica.complete
                 if is_reading and life.was_away:
                     life.peak = 0.0  # its own parameters stand in for the model that it reads
