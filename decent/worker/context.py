@@ -226,7 +226,6 @@ class Context:
     deferred: DeferredWork = field(default_factory=DeferredWork)
     cut: int = 0  # index of the latest checkpoint (see `checkpoint`)
     is_leaving: bool = False  # on purpose, before the merge
-    woke_s: float = -math.inf  # from the latest sleep that its peers have noticed
     greetings: int = 0  # how often a peer was met or has restarted
     probed_s: dict[tuple[int, bool], float] = field(default_factory=dict)
     """by peer and `Probe.for_receipts`, when the latest answered probe was sent"""
@@ -253,6 +252,7 @@ class Context:
     staleness: Staleness = field(default_factory=Staleness)
     route: Callable[[m.Packet], list[m.Packet]] = lambda packet: [packet]
     """returns what to send for a packet, which differs if the link to its addressee is broken"""
+    woke_s: float = -math.inf  # from the latest sleep that its peers have noticed
 
     def __post_init__(self) -> None:
         self.bucket = TokenBucket(self.limits.bandwidth)

@@ -9,11 +9,13 @@ import pytest
 import torch
 
 from decent.runtime.attached import meetings
+from decent.worker import Limits
 
 
 class SlowSession:
     """A clock, and a session whose updates flow until `flows_s` and are complete at `met_s`."""
 
+    limits = Limits()
     has_much_unsent = True
 
     def __init__(self, flows_s: float, met_s: float) -> None:
