@@ -252,7 +252,7 @@ class Context:
     staleness: Staleness = field(default_factory=Staleness)
     route: Callable[[m.Packet], list[m.Packet]] = lambda packet: [packet]
     """returns what to send for a packet, which differs if the link to its addressee is broken"""
-    woke_s: float = -math.inf  # from the latest sleep that its peers have noticed
+    woke_s: float = -math.inf  # when it last woke from a sleep longer than `Limits.silent_s`
 
     def __post_init__(self) -> None:
         self.bucket = TokenBucket(self.limits.bandwidth)

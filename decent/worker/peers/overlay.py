@@ -304,11 +304,11 @@ class Overlay:
         return added, dropped
 
     def _review_report(self, worker: int) -> None:
-        """Keep no report of a former peer by which it would seem to train for ever."""
+        """Drop or update the last report of a former peer, which may say that it still trains."""
         record = self.members.record_of(worker)
         if not self._spreads_progress:
             self._progress.reports.pop(worker, None)
-        elif record.progress is not None and record.progress.ended:  # which `hear` has passed over
+        elif record.progress is not None and record.progress.ended:  # `hear` skips those of peers
             self._progress.on_report(worker, record.progress, record.cut <= self._context.cut)
 
     def _add(self, worker: int) -> Peer:
