@@ -13,12 +13,15 @@ a gradient with the one before, or with the one before that if training oscillat
 rate is multiplied by f. SGD needs no factor: the mean of the workers' steps is the whole step.
 
 The norm of a gradient is too large by the same f, with ν taken over all its values together.
+
+A step that overflows does not count, as for the optimizer. A fused one leaves its gradients scaled.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
@@ -35,17 +38,25 @@ EVERY = 8
 NORM_MEMORY = 0.95
 """the weight of earlier steps in the estimate for clipping"""
 
+_overflows = WeakKeyDictionary[Optimizer, Tensor | bool]()
+"""whether the latest step of each optimizer has overflowed"""
+
+
+@torch.compiler.disable  # type: ignore[untyped-decorator]
+def note_overflow(optimizer: Optimizer, is_skipped: bool = False) -> None:
+    """Note whether this step has overflowed: a GradScaler skips it, or tells a fused optimizer."""
+    _overflows[optimizer] = is_skipped or getattr(optimizer, "found_inf", False)
+
 
 class StepSize:
     """Estimates the learning-rate `factor` that makes up for a smaller batch under Adam."""
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         self.factor = 1.0
-        self._watched = _watched_parameters(optimizers)
+        self._gradients = _RecentGradients(optimizers)
         group = optimizers[0].param_groups[0]
         self._memory = float(group["betas"][1] if "betas" in group else group.get("alpha", 0.99))
-        self._earlier: list[Tensor] = []  # the two latest gradients
-        self._sums: Tensor | float = 0.0  # of the squares, and the products with those two
+        self._sums: Tensor | float = 0.0  # of the squares, and the products with the two before
         self._steps = 0
         self._reader = LateReader()
         self._weights = 0.0
@@ -57,13 +68,10 @@ class StepSize:
         self._steps += 1
         self._weights = self._memory * self._weights + 1
         self._inverse_shares = self._memory * self._inverse_shares + 1 / share
-        now = _sample_gradients(self._watched)
-        if self._earlier:
-            last, before = self._earlier[-1], self._earlier[0]
-            terms = torch.stack([(now**2 + last**2) / 2, now * last, now * before])
-            self._sums = self._memory * self._sums + terms
-            self._estimate_noise(self._reader.read(self._sums))
-        self._earlier = [*self._earlier[-1:], now]
+        now, last, before = self._gradients.advance()
+        terms = torch.stack([(now**2 + last**2) / 2, now * last, now * before])
+        self._sums = self._memory * self._sums + terms
+        self._estimate_noise(self._reader.read(self._sums))
         usual_share = self._weights / self._inverse_shares
         self.factor = 1 / math.sqrt(1 - self._noise * (1 - usual_share))
 
@@ -80,9 +88,8 @@ class GradientNorm:
     """Estimates how much larger the norm of a gradient is on a part of the batch."""
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
-        self._watched = _watched_parameters(optimizers)
-        self._earlier: list[Tensor] = []  # the directions of the two latest gradients
-        self._sums: Tensor | float = 0.0  # of the products with itself, and with those two
+        self._gradients = _RecentGradients(optimizers)
+        self._sums: Tensor | float = 0.0  # of a gradient's cosines with itself and the two before
         self._steps = 0
         self._reader = LateReader()
         self._noise = 0.0
@@ -94,14 +101,33 @@ class GradientNorm:
     def on_step(self) -> None:
         """Learn from the gradients of a step on a part."""
         self._steps += 1
-        now = torch.nn.functional.normalize(_sample_gradients(self._watched), dim=0)
-        if self._earlier:
-            last, before = self._earlier[-1], self._earlier[0]
-            self._sums = NORM_MEMORY * self._sums + (torch.stack([now, last, before]) * now).sum(1)
-            count, *cosines = self._reader.read(self._sums).tolist()
-            if _is_due(self._steps):
-                self._noise = 1 - max(0.0, *cosines) / count if count else 0.0
-        self._earlier = [*self._earlier[-1:], now]
+        directions = torch.nn.functional.normalize(self._gradients.advance(), dim=1)
+        self._sums = NORM_MEMORY * self._sums + (directions * directions[0]).sum(1)
+        count, *cosines = self._reader.read(self._sums).tolist()
+        if _is_due(self._steps):
+            self._noise = 1 - max(0.0, *cosines) / count if count else 0.0
+
+
+class _RecentGradients:
+    """Samples of the three latest gradients that count. The host never waits for a GPU here."""
+
+    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+        self._optimizers = [*optimizers]
+        self._watched = _watched_parameters(optimizers)
+        self._rows: Tensor | None = None
+
+    def advance(self) -> Tensor:
+        """Return the present gradient and the two before it; zeros if it is not to be compared."""
+        now = _sample_gradients(self._watched)
+        counts = now.square().sum().isfinite() & now.any()
+        for optimizer in self._optimizers:
+            overflow = getattr(optimizer, "found_inf", _overflows.get(optimizer, False))
+            counts &= (overflow.to(now.device) if isinstance(overflow, Tensor) else overflow) == 0
+        earlier = now.new_zeros(3, len(now)) if self._rows is None else self._rows
+        has_earlier = earlier[0].any()
+        rows = torch.where(has_earlier, torch.cat([now[None], earlier[:2]]), now)
+        self._rows = torch.where(counts, rows, earlier)
+        return self._rows * (counts & has_earlier)
 
 
 def _is_due(steps: int) -> bool:
@@ -125,4 +151,4 @@ def _sample_gradients(parameters: Sequence[Tensor]) -> Tensor:
         else:
             sample = gradient.detach().reshape(-1)[::stride].real.to(device, torch.float32)
             values.append(sample * math.sqrt(stride))
-    return torch.cat(values).nan_to_num(0.0, 0.0, 0.0)
+    return torch.cat(values)
