@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
+from torch import Tensor
 from torch.optim import Optimizer
 
 from decent.schedule import Continuous, Schedule
@@ -29,9 +30,12 @@ is left. So it comes down in the end, also if the script's rate is constant"""
 def joint_lr_scaling_power(schedule: Schedule, optimizers: Sequence[Optimizer]) -> float:
     """Return how strongly these optimizers' learning rates may be scaled up, from 0 to 1.
 
-    Plain SGD gets 0, because its best rate is often near the one at which it diverges.
+    Plain SGD gets 0, because its best rate is often near the one at which it diverges. So does
+    a rate in a tensor: its steps may be replays of a CUDA graph, which would keep one factor.
     """
-    if isinstance(schedule, Continuous) and schedule.scale_lr:
+    rates = [group.get("lr") for each in optimizers for group in each.param_groups]
+    has_tensor = any(isinstance(each, Tensor) for each in rates)
+    if isinstance(schedule, Continuous) and schedule.scale_lr and not has_tensor:
         return min(map(lr_scaling_power, optimizers))
     return 0.0
 
@@ -40,7 +44,8 @@ def lr_scaling_power(optimizer: Optimizer) -> float:
     """Return the strength of learning-rate scaling: Adam-like 1, momentum SGD 0.5, others 0."""
     groups = optimizer.param_groups
     names = " ".join(kind.__name__ for kind in type(optimizer).__mro__)
-    if SELF_TUNING.search(names) or not all(isinstance(each.get("lr"), float) for each in groups):
+    has_rates = all(isinstance(each.get("lr"), float | Tensor) for each in groups)
+    if SELF_TUNING.search(names) or not has_rates:
         return 0.0
     if NORMALISED.search(names):
         return 1.0
@@ -107,8 +112,10 @@ class ScaledRates:
                 self._rates.append((group, {name: group[name] for name in changes}))
                 group.update(changes)
 
-    def _scaled_learning_rate(self, group: dict[str, Any]) -> float:
-        rate: float = group["lr"]
+    def _scaled_learning_rate(self, group: dict[str, Any]) -> float | Tensor:
+        rate: float | Tensor = group["lr"]
+        if isinstance(rate, Tensor):  # to compare it would wait for a GPU
+            return rate * self.factor
         highest = self._highest[id(group)] = max(rate, self._highest.get(id(group), 0.0))
         done = self._progress()
         if done is None:

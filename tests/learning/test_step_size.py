@@ -9,13 +9,14 @@ import torch
 from torch import nn, optim
 
 from decent.learning.optimizer import Muon
-from decent.learning.scaled_rates import ScaledRates, joint_lr_scaling_power
+from decent.learning.scaled_rates import ScaledRates, joint_lr_scaling_power, lr_scaling_power
 from decent.schedule import Continuous, Everyone
 
 Make = Callable[[nn.Module, float], optim.Optimizer]
 SCALED: dict[str, Make] = {
     "AdamW": lambda model, lr: optim.AdamW(model.parameters(), lr),
     "fused Adam": lambda model, lr: optim.Adam(model.parameters(), lr, fused=True),
+    "a rate in a tensor": lambda model, lr: optim.AdamW(model.parameters(), torch.tensor(lr)),
     "SGD with momentum": lambda model, lr: optim.SGD(model.parameters(), lr, 0.9),
     "Muon and AdamW in one": lambda model, lr: Muon(model, lr),
 }
@@ -38,7 +39,7 @@ def trained(make: Make, lr: float, factor: float) -> tuple[torch.Tensor, list[fl
         optimizer.zero_grad()
         model(torch.randn(8, 4)).square().mean().backward()
         optimizer.step()
-        seen.append(optimizer.param_groups[0]["lr"])
+        seen.append(float(optimizer.param_groups[0]["lr"]))
         scheduler.step()
     return model.weight.detach(), seen
 
@@ -47,7 +48,9 @@ def trained(make: Make, lr: float, factor: float) -> tuple[torch.Tensor, list[fl
 def test_a_factor_acts_like_a_higher_rate_that_the_script_does_not_see(make: Make) -> None:
     weights, seen = trained(make, 0.01, factor=4.0)
     assert torch.equal(weights, trained(make, 0.04, factor=1.0)[0])
-    assert seen == [0.01, 0.005, 0.0025, 0.00125]
+    assert (
+        seen == trained(make, 0.01, factor=1.0)[1] == pytest.approx([0.01, 0.005, 0.0025, 0.00125])
+    )
 
 
 def test_the_rate_is_restored_after_a_step_that_has_raised_an_error() -> None:
@@ -77,6 +80,22 @@ def test_which_optimizers_are_scaled(make: Make, power: float) -> None:
     assert joint_lr_scaling_power(Continuous(), optimizers) == power
     assert joint_lr_scaling_power(Continuous(scale_lr=False), optimizers) == 0
     assert joint_lr_scaling_power(Everyone(), optimizers) == 0
+
+
+def test_a_rate_in_a_tensor_is_corrected_and_its_step_is_not_compiled_for_each_factor() -> None:
+    model = nn.Linear(2, 2)
+    rate = torch.tensor(0.01)
+    optimizer = optim.AdamW(model.parameters(), rate)
+    assert lr_scaling_power(optimizer) == 1
+    graphs: list[object] = []
+    step = torch.compile(optimizer.step, backend=lambda graph, _: graphs.append(graph) or graph)
+    rates = ScaledRates([optimizer], keeps_decay=True)
+    for number in range(6):
+        model(torch.ones(2)).sum().backward()
+        rates.set_factor(1 + number / 10)
+        step()
+    assert 1 <= len(graphs) <= 2
+    assert optimizer.param_groups[0]["lr"] is rate
 
 
 def test_a_constant_rate_comes_back_to_its_own_value() -> None:
