@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import dataloader
 
+from decent.errors import ModelError
 from decent.model.memory import local_shard
 
 BATCH_VALUES = 1 << 16
@@ -70,6 +71,15 @@ def is_capturing_cuda_graph() -> bool:
     """Return whether the script records a CUDA graph now."""
     initialised = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
     return initialised and torch.cuda.is_current_stream_capturing()
+
+
+def refuse_step_in_cuda_graph() -> None:
+    """Raise ModelError if a script without a `Gossip` records its optimizer's step in a graph."""
+    if is_capturing_cuda_graph():
+        raise ModelError(
+            "the script records optimizer.step() in a CUDA graph, whose replays decent cannot see",
+            remedy="train without the graph, or use Gossip and call gossip.step() after a replay",
+        )
 
 
 def batch_digest(values: Any, at_most: int = BATCH_VALUES) -> str:
