@@ -1,8 +1,8 @@
 """Lets workers find each other at an address that all machines are given, the *rendezvous*.
 
-The machine of worker 0 serves it, unless a server runs there already. There the machines claim
-their workers, and agree on the id of the run. Every other machine runs a server too, so the run
-does not depend on the first, and machines can join at any of them (see `servers`).
+The machine that has the address serves it, unless a server runs there already. There the machines
+claim their workers, and agree on the id of the run. Every other machine runs a server too, so the
+run does not depend on the first, and machines can join at any of them (see `servers`).
 """
 
 from __future__ import annotations
@@ -85,9 +85,6 @@ class Rendezvous:
         self._token = token
         self._warned = False
         self._server: RendezvousServer | None = None
-        if 0 in workers:
-            with suppress(OSError):  # another server runs there; if not, `_register_workers` raises
-                self._server = RendezvousServer(address.host, address.port, token)
         own = own or OwnMachine(
             MembershipRecord(name=socket.gethostname(), id=secrets.token_hex(6))
         )
@@ -126,14 +123,18 @@ class Rendezvous:
 
     def _register_workers(self, patience_s: float) -> None:
         """Register the workers of this machine."""
-        if self._server is not None:  # if it was restarted, others know the run's id
-            time.sleep(REJOIN_S)
+        if 0 in self._workers:  # other commands on its machine ask first, so they leave it to this
+            self._serve_address()
         start_s = time.perf_counter()
         occupied_until_s = start_s + 2 * ALIVE_S  # a process that has just died still counts
         while True:
             response = self.sync()
             now_s = time.perf_counter()
             if response is None:
+                if self._server is None and is_own_address(self.address.host):
+                    self._serve_address()
+                    if self._server is not None:
+                        continue
                 if now_s > start_s + patience_s:
                     raise self._no_answer_error(patience_s)
             elif response.occupied_by and now_s < occupied_until_s:
@@ -155,6 +156,12 @@ class Rendezvous:
         self._serve()
         self.sync()
 
+    def _serve_address(self) -> None:
+        """Start the main rendezvous server, unless another one has its port."""
+        with suppress(OSError):
+            self._server = RendezvousServer(self.address.host, self.address.port, self._token)
+            time.sleep(REJOIN_S)  # if it was restarted, others know the run's id
+
     def _serve(self) -> None:
         """Start a backup rendezvous server, unless this machine runs the main one."""
         member = self.mirror.own.member
@@ -169,7 +176,7 @@ class Rendezvous:
     def check_token(self) -> None:
         """Raise ConfigError if our secret token differs from that of all other machines.
 
-        The machine of worker 0, which the others need, is never the one to leave.
+        The machines that the others need, those of worker 0 and of the address, never leave.
         """
         mirror = self.mirror
         if mirror.heard_others and not self._warned:
@@ -178,24 +185,15 @@ class Rendezvous:
                 f"{self.address}: a message with a wrong token is ignored. DECENT_TOKEN has to be "
                 "the same on all machines of the run, and the version of decent, too"
             )
-        is_alone = mirror.heard_others and not mirror.heard_ours and 0 not in self._workers
-        if is_alone or self._first.refused:
+        is_needed = 0 in self._workers or self._first.server == mirror.own.member.server
+        is_alone = mirror.heard_others and not mirror.heard_ours
+        if (is_alone and not is_needed) or self._first.refused:
             raise wrong_token_error(self.address)
 
     def _no_answer_error(self, patience_s: float) -> RuntimeFault:
-        if 0 in self._workers:
-            remedy = (
-                "If it is a relay, check that it runs and can be reached. Otherwise check that "
-                "this address belongs to this machine, and that the port is free"
-            )
-        else:
-            remedy = (
-                "The machine of worker 0 serves it: check that worker 0 was started, and that no "
-                "firewall blocks the port"
-            )
         return RuntimeFault(
-            f"the rendezvous server {self.address} has not answered for {patience_s:.0f} s. "
-            f"{remedy}"
+            f"the rendezvous server {self.address} has not answered for {patience_s:.0f} s. Start "
+            "the machine or relay that has this address, and check that no firewall blocks the port"
         )
 
 
@@ -243,14 +241,21 @@ def own_address(host: str) -> str:
     interfaces = sockets.interfaces()
     if interfaces.get(host):
         return interfaces[host]
-    try:
-        with socket.create_server((host.strip("[]"), 0), family=_address_family(host)):
-            return host
-    except OSError:
+    if not is_own_address(host):
         raise ConfigError(
             f"--interface {host}: this machine has no such address or network interface",
             remedy=f"choose one of its interfaces: {', '.join(sorted(interfaces))}",
-        ) from None
+        )
+    return host
+
+
+def is_own_address(host: str) -> bool:
+    """Return whether `host` is, or names, the address of one of this machine's interfaces."""
+    try:
+        socket.create_server((host.strip("[]"), 0), family=_address_family(host)).close()
+    except OSError:
+        return False
+    return True
 
 
 def _address_family(host: str) -> socket.AddressFamily:

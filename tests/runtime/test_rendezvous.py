@@ -243,8 +243,18 @@ def test_no_server_answers(
     place: RendezvousAddress, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rendezvous_server, "ANSWER_S", 0.05)
-    with pytest.raises(RuntimeFault, match="machine of worker 0"):
+    with socket.create_server(place[:2]), pytest.raises(RuntimeFault, match="has this address"):
         Rendezvous(place, [1], tmp_path, patience_s=0.1)
+
+
+def test_the_machine_with_the_address_serves_it_whatever_its_worker(
+    place: RendezvousAddress, tmp_path: Path, open_: ExitStack
+) -> None:
+    says(tmp_path / "3", 3, "here")
+    survivor = open_.enter_context(Rendezvous(place, [3], tmp_path / "3", run="id+3"))
+    newcomer = open_.enter_context(Rendezvous(place, [0], tmp_path / "0"))
+    assert newcomer.run == survivor.run == "id+3"
+    assert heard(tmp_path / "0", 3) == "here"
 
 
 def test_a_server_survives_invalid_requests(place: RendezvousAddress) -> None:

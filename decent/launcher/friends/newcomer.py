@@ -14,7 +14,7 @@ from decent.files.machines import MembershipRecord
 from decent.launcher.agreement import LaunchSettings
 from decent.launcher.mirror import machine_and_folder_id
 from decent.launcher.other_versions import TERMS
-from decent.launcher.rendezvous import RendezvousAddress, own_address, wrong_token_error
+from decent.launcher.rendezvous import RendezvousAddress, is_own_address, wrong_token_error
 from decent.launcher.servers import (
     SYNC_S,
     MachineMessage,
@@ -25,11 +25,7 @@ from decent.launcher.servers import (
 
 def is_first_machine(address: RendezvousAddress) -> bool:
     """Return whether `address` belongs to this machine, and nothing serves it yet."""
-    try:
-        own_address(address.host)
-    except ConfigError:
-        return False
-    return not accepts_connections((address.host, address.port))
+    return is_own_address(address.host) and not accepts_connections((address.host, address.port))
 
 
 def size_of_run(address: RendezvousAddress, token: str, patience_s: float) -> int:
@@ -43,13 +39,16 @@ def claim_workers(
 ) -> tuple[int, ...]:
     """Reserve up to `wanted` free worker numbers for the run folder `out`, and return them.
 
-    Numbers that no machine has had come first, because a lost machine may return to its own.
+    Numbers that no machine has had come first, because a lost machine may return to its own. The
+    last is 0, which the machine with the address takes when it is replaced.
     """
     with closing(_Visit(address, token, machine_and_folder_id(out))) as visit:
         LaunchSettings.of(config, ()).check(visit.wait_for_run(config.runtime.start_s), "the run")
         steps = {worker: each.step for each in visit.machines for worker in each.workers}
         claimed: list[int] = []
-        for worker in sorted(range(1, config.places), key=lambda each: steps.get(each, -1)):
+        for worker in sorted(
+            range(config.places), key=lambda each: (not each, steps.get(each, -1))
+        ):
             if len(claimed) < wanted and visit.servers.claim_workers([*claimed, worker]):
                 claimed.append(worker)
     if not claimed:
