@@ -75,6 +75,7 @@ class Machines:
         self.home, self._place, self._threads = home, place, ThreadPoolExecutor()
         (home / "script.py").write_text(SCRIPT)
         self._enough = home / "enough"
+        self._first_times: dict[tuple[int, str], float] = {}
         words = str(steps), str(self._enough)
         script = Script(file=str(home / "script.py"), arguments=words)
         self._config = config_with(averaging, workers, **settings).running(script)
@@ -86,9 +87,19 @@ class Machines:
         return self._threads.submit(share.launch, self._config, self.home / name, on_status=act)
 
     def enough(self, statuses: Statuses) -> None:
-        """End the training of all machines once these workers have averaged with others."""
+        """End the training of all machines once these workers have averaged with each neighbour.
+
+        One that has not heard of a new worker yet would begin the merge without it.
+        """
+        times = {
+            (each["worker"], peer): at
+            for each in statuses
+            for peer, at in each.get("exchanged_at", {}).items()
+        }
         if have_averaged(statuses):
-            self._enough.touch()
+            self._first_times = times | self._first_times
+            if all(at > self._first_times[edge] + 0.1 for edge, at in times.items()):
+                self._enough.touch()
 
     def merged(self, name: str) -> bytes:
         return (self.home / name / "merged.safetensors").read_bytes()

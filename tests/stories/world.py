@@ -193,6 +193,7 @@ class World:
                 continue
             merge = cluster.merges.get(me)
             if merge is not None and merge.result is not None and life.result is None:
+                assert merge.started, "a training process takes the result only after that"
                 life.result = merge.result.copy()
                 life.result_s = cluster.now_s
             if not worker.joining:

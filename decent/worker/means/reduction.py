@@ -637,9 +637,7 @@ class TreeAllReduce:
 
         `reference` is the checksum of an earlier mean that all of them have, or 0.
         """
-        if not self.started:
-            self.started = True
-            self.freeze()
+        self._start()
         self._avoid_edges(verdict.slow)
         self._begun = True
         self.verdict = verdict
@@ -662,6 +660,11 @@ class TreeAllReduce:
         for chunk in range(self._kept, self.chunks):
             if not self._place_in_tree(chunk).children:
                 self._on_chunk_summed(chunk)
+
+    def _start(self) -> None:
+        if not self.started:
+            self.started = True
+            self.freeze()
 
     def _start_sum(self, chunk: int) -> set[int]:
         """Initialise a chunk's sum if necessary, and return the children yet to contribute."""
@@ -732,6 +735,7 @@ class TreeAllReduce:
             self._on_complete()
 
     def _on_complete(self) -> None:
+        self._start()  # a worker that only fetches the result has not heard of the beginning
         self.result = self._values
         dead, existed = self._expected_result
         self._source = None
