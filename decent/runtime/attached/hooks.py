@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from decent.runtime.attached.main_process import is_main
 from decent.runtime.attached.script import ScriptObserver
+from decent.runtime.attached.step_size import note_overflow
 from decent.runtime.shared.patching import replace_attribute, wrap_attribute
 
 
@@ -81,6 +82,7 @@ def _observe_optimizers(script: ScriptObserver) -> None:
     def step(original: Any, optimizer: Any, *arguments: Any, **options: Any) -> Any:
         closure = arguments[0] if arguments else options.get("closure")
         call = partial(original, optimizer, *arguments, **options)
+        note_overflow(optimizer)
         return script.on_step(optimizer, call, closure)
 
     def evaluate(original: Any, optimizer: Any) -> Any:
@@ -91,6 +93,7 @@ def _observe_optimizers(script: ScriptObserver) -> None:
         before = script.steps_made
         result = original(scaler, optimizer, *more, **options)
         if script.steps_made == before:
+            note_overflow(optimizer, is_skipped=True)
             script.on_skipped_step(optimizer)
         return result
 

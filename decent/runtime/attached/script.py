@@ -40,6 +40,10 @@ from decent.runtime.attached.model import ScriptModel, optimized_parameters
 from decent.runtime.attached.own_steps import OwnSteps
 from decent.runtime.attached.random_numbers import RandomNumbers
 from decent.runtime.attached.training import ScriptTraining
+from decent.runtime.training_process.first_batch import (
+    is_capturing_cuda_graph,
+    refuse_step_in_cuda_graph,
+)
 from decent.runtime.training_process.preparing import has_worker_ended
 from decent.runtime.world import World, here
 from decent.worker.parts.speedup import Gain
@@ -133,6 +137,7 @@ class ScriptObserver:
         """
         if not self._observes_process or self._stepping or optimizer not in self._learnable:
             return False
+        refuse_step_in_cuda_graph()
         with self._in_decent_code():
             if self._begins_training(optimizer):
                 self._begin_training(optimizer)
@@ -298,7 +303,7 @@ class ScriptObserver:
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def on_backward(self, loss: Tensor, backward: Callable[[float], Any]) -> Any:
         """Measure `loss`, and call `backward` with the factor for its gradients."""
-        if self._is_in_backward or not self._observes_process:
+        if self._is_in_backward or not self._observes_process or is_capturing_cuda_graph():
             return backward(1.0)
         training = self.training
         has_no_optimizer = training is None or self._own_steps.optimizer in training.optimizers
