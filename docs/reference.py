@@ -14,12 +14,7 @@ from decent import config
 from decent.config.averaging import DEFAULTS
 from decent.files import records, run_folder
 from decent.observe.metrics import METRICS
-from decent.worker.step_wait import paying_share
 from decent.worker.wire import messages
-
-JOBS = ("a LoRA", 40, 2), ("ResNet-50", 26, 0.064), ("BERT-base", 110, 0.093)
-"""with their millions of parameters, and the assumed seconds of a worker's step"""
-WORKERS = 2, 4, 16
 
 
 def markdown(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -91,15 +86,3 @@ def table_of_defaults() -> str:
         return [f"`{name}`", "; ".join(graphs), *parts, f"`{runs[0].exchange.codec}`"]
 
     return markdown(["averaging", "topology", "schedule", "dynamics", "codec"], map(row, DEFAULTS))
-
-
-def table_of_waits() -> str:
-    """Return the uplinks on which gossip's exchanges fit into the wait of a step."""
-    bits = 1 + 32 / messages.GROUP  # a sign, and the scale of its group
-
-    def row(job: str, millions: int, step_s: float) -> list[str]:
-        gbps = [min(n - 1, 4) * bits * millions / 1000 / step_s / paying_share(n) for n in WORKERS]
-        return [job, f"{millions} million", f"{step_s} s", *(f"{each:.3g} Gbit/s" for each in gbps)]
-
-    header = ["job", "parameters", "a worker's step", *(f"{n} workers" for n in WORKERS)]
-    return markdown(header, (row(*job) for job in JOBS))

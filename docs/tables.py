@@ -81,7 +81,6 @@ TABLES = {
     "summary": stored_summary,
     "defaults": reference.table_of_defaults,
     "messages": reference.table_of_messages,
-    "waits": reference.table_of_waits,
     "keys": reference.table_of_keys,
     "files": reference.table_of_files,
     "metrics": reference.table_of_metrics,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from itertools import product
+from random import Random
 from typing import Any
 
 import pytest
@@ -113,6 +114,37 @@ def test_a_card_does_not_seem_faster_because_its_host_waits_for_peers(
     assert len(times_s) > 20
     assert steps.is_on
     assert {round(each, 6) for each in times_s} <= {0.2, 0.22}
+
+
+@pytest.mark.parametrize("loading_s", [0.0, 0.002, 0.03, 0.1])
+@pytest.mark.parametrize("launching_s", [0.01, 0.08])
+@pytest.mark.parametrize("spread", [0.0, 0.005, 0.3])
+def test_a_wait_for_peers_costs_the_loading_but_not_the_launching_of_kernels(
+    loading_s: float, launching_s: float, spread: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The card begins with the first kernel. If its times vary much, the host's time counts."""
+    card: Any = Card(loading_s, 0.3, "never waits")
+    steps = overlap_on(card, 2, monkeypatch)
+    random = Random(0)
+    for _ in range(60):
+        began_s = card.now_s
+        card._costs_s = loading_s, 0.3 * random.uniform(1 - spread, 1 + spread), 0.0
+        card.step(1)
+        card.now_s += launching_s
+        steps.end_step(card, 1, began_s, must_wait=False)
+    most_s = loading_s + min(launching_s, 0.6 * spread)
+    assert loading_s - 1e-9 <= steps.saved_s <= most_s + 1e-9
+
+
+def test_a_device_without_streams_has_no_overlap_to_lose(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.Tensor, "is_cpu", False, raising=False)
+    card: Any = Card(0.1, 0.3, "never waits")
+    steps = overlap_on(card, 2, monkeypatch)
+    for _ in range(5):
+        began_s = card.now_s
+        card.step(1)
+        steps.end_step(card, 1, began_s, must_wait=False)
+    assert (steps.is_on, steps.saved_s) == (False, 0)
 
 
 def test_a_worker_keeps_its_pace_until_it_has_timed_overlapping_steps() -> None:

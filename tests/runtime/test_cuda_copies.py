@@ -25,6 +25,7 @@ from decent.runtime.shared.earlier_values import MIXED
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training_process import async_model_sync
 from decent.runtime.training_process.async_model_sync import AsyncModelSync
+from decent.runtime.training_process.model_sync import ModelSync
 from runtime.scripts import net
 
 GPU = torch.device("cuda", 1)
@@ -195,6 +196,22 @@ def test_a_step_that_a_graph_captures_calls_nothing(monkeypatch: pytest.MonkeyPa
         cuda.capturing = False
         sync.sync()
     np.testing.assert_array_equal(to_vector(model), vector)
+
+
+@pytest.mark.parametrize("device", ["cpu", "without streams", "with streams"])
+def test_a_wait_for_peers_pays_for_its_copies(device: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    cuda = FakeCuda()
+    if device != "cpu":
+        cuda.install(monkeypatch)
+    inventory = inspect_model(net())
+    shared = SharedState(1, 26, "float32")
+    with cuda:
+        if device == "with streams":
+            sync = AsyncModelSync(inventory, shared, lambda span: nullcontext(), CudaCopies())
+        else:
+            sync = ModelSync(inventory, shared)
+        assert (sync.hand_over_step() > 0) == (device != "cpu")
+        sync.close()
 
 
 def test_a_copy_reads_what_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -168,11 +168,9 @@ class AsyncModelSync(ModelSync):
         self._reset_buckets(vector)
 
     def hand_over_step(self) -> float:
-        self._ordered[0].new_zeros(()).item()  # waits for the step, whose time is not ours
-        start_s = time.perf_counter()
-        super().hand_over_step()
+        copying_s = super().hand_over_step()
         self._shared.copy_delay = 0
-        return time.perf_counter() - start_s
+        return copying_s
 
     @property
     def can_hand_over(self) -> bool:
@@ -194,8 +192,11 @@ class AsyncModelSync(ModelSync):
         """Mark all buckets as idle, when the model equals `vector` except for rounding."""
         self._waiting.clear()
         for bucket in self._buckets:
-            x = torch.from_numpy(vector[bucket.span])
-            self._set_correction(bucket, x, x.to(self._dtype(bucket)))
+            bucket.is_corrected = False
+            if self._dtype(bucket) != self._wide:  # c is what the model has rounded off
+                x = torch.from_numpy(vector[bucket.span])
+                torch.sub(x, x.to(self._dtype(bucket)), out=bucket.memory)
+                bucket.is_corrected = bool(bucket.memory.any())
             self._waiting.append(bucket)
             bucket.has_news = False
             self._note_copied(bucket, self._shared.steps)
@@ -342,11 +343,6 @@ class AsyncModelSync(ModelSync):
 
     def _dtype(self, bucket: Bucket) -> torch.dtype:
         return self._dtypes[bucket.numbers[0]]
-
-    def _set_correction(self, bucket: Bucket, new: Tensor, in_model: Tensor) -> None:
-        """Store `new` − `in_model` in the bucket, to be added to the model's parameters later."""
-        torch.sub(new, in_model, out=bucket.memory)
-        bucket.is_corrected = bool(bucket.memory.any())
 
     # in the thread, which must not call CUDA
 

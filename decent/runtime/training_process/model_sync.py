@@ -287,8 +287,10 @@ class ModelSync:
                 self._sync()
 
     def hand_over_step(self) -> float:
-        """Synchronise completely, in place of `step`. Return the time that this adds."""
+        """Synchronise completely, in place of `step`. Return the time of copies from a device."""
         self._check_process()
+        is_on_device = self._wait_for_device()
+        start_s = time.perf_counter()
         self._corrected = False
         self._in_turn = False
         next_s = self._next_s
@@ -296,7 +298,15 @@ class ModelSync:
             self._sync()
         self._next_s = next_s
         self._shared.copied[:] = self._shared.steps + 1  # that step is counted later
-        return 0.0
+        return time.perf_counter() - start_s if is_on_device else 0.0
+
+    def _wait_for_device(self) -> bool:
+        """Wait for the step, whose time is not ours. Return False if the model is on the CPU."""
+        on_device = next((each for each in self._ordered if not each.is_cpu), None)
+        if on_device is None or on_device.is_meta:
+            return False
+        on_device.new_zeros(()).item()
+        return True
 
     @property
     def can_hand_over(self) -> bool:
@@ -416,11 +426,8 @@ class ModelSync:
 
         Without `take_over`, the communicator's changes wait for a later call.
         """
-        on_device = next((each for each in self._ordered if not each.is_cpu), None)
-        clock = time.thread_time
-        if on_device is not None and not on_device.is_meta:
-            on_device.new_zeros(()).item()  # waits for the step, whose time is not ours
-            clock = time.perf_counter  # waiting for copies takes no processor time
+        # Waiting for copies takes no processor time.
+        clock = time.perf_counter if self._wait_for_device() else time.thread_time
         start_s = clock()
         shared = self._shared
         for number, parameter in enumerate(self._ordered):
