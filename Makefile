@@ -3,6 +3,7 @@
 # The environment is .venv, made when it is first needed and again when pyproject.toml or
 # constraints.txt change. Another Python: make PYTHON=python3.12 demo
 # The newest libraries, without constraints.txt: make clean install CONSTRAINTS=
+# Another build of torch, such as cpu, cu126, rocm7.2 or pypi: make clean install TORCH_BUILD=cu126
 
 PYTHON ?= python3
 CONSTRAINTS ?= constraints.txt
@@ -23,7 +24,7 @@ timed = start=$$(date +%s); code=0; $(2) || code=$$?; \
 	echo "$(1): $$(($$(date +%s) - start)) s"; test $$code = 0 || exit $$code
 
 .PHONY: help install demo test test-rest test-all test-long test-lowest fuzz chaos bench-gpu \
-	check surface format tables docs clean
+	check surface format tables docs clean same-build
 
 help:
 	@echo "make install    set up .venv with all that tests, checks and documentation need"
@@ -41,6 +42,7 @@ help:
 	@echo "make tables     write the reference tables in docs/ from the code"
 	@echo "make docs       the documentation as HTML, in docs/_build/html"
 	@echo "make clean      remove environments, caches and built documentation; runs/ stays"
+	@echo "To choose torch's build, add TORCH_BUILD=cpu, cu126, rocm7.2 or pypi (docs/systems.md)."
 
 install: $(DEV) $(DOCS)
 
@@ -117,22 +119,45 @@ clean:
 	rm -rf $(VENV) .venv-lowest .wine .mypy_cache .ruff_cache .pytest_cache .hypothesis docs/_build build dist
 	find decent tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
-# On Linux, torch's usual build brings CUDA. Without a GPU, its build for CPUs is tried first.
-CPU_INDEX ?= https://download.pytorch.org/whl/cpu
-IS_LINUX = [ "$$(uname)" = Linux ]
+# The build of torch is the user's, or else the one that .venv has, or one for this machine's GPUs.
+# These names are those of the newest torch in constraints.txt. On Linux, its build on PyPI has
+# CUDA 13, which needs driver 580 and compute capability 7.5. CUDA 12.6 ends at capability 9.
+TORCH_INDEXES ?= https://download.pytorch.org/whl
+CPU_INDEX ?= $(TORCH_INDEXES)/cpu
+BUILD_FILE := $(VENV)/.torch-build
+FIND_BUILD = \
+	export LC_ALL=C PATH="$$PATH:/usr/lib/wsl/lib:/opt/rocm/bin"; \
+	if [ "$$(uname)" != Linux ]; then echo pypi; \
+	elif nvidia-smi -L >/dev/null 2>&1; then \
+		nvidia-smi --query-gpu=driver_version,compute_cap --format=csv,noheader 2>&1 | awk -F, \
+			'$$1 + 0 < 580 || $$2 + 0 < 7.5 { old = 1 } $$2 + 0 >= 10 { new = 1 } \
+			END { print !old ? "pypi" : new ? "cu128" : "cu126" }'; \
+	elif rocminfo 2>/dev/null | grep -q gfx; then echo rocm7.2; \
+	else echo cpu; fi
 PIP_WITH_PROGRESS = $(filter-out --quiet,$(PIP))
 INSTALL_TORCH = \
-	if $(IS_LINUX) && ! nvidia-smi -L >/dev/null 2>&1; then \
-		echo "no NVIDIA GPU: installing PyTorch for CPUs, about 200 MB"; \
-		$(PIP_WITH_PROGRESS) --no-deps --retries 0 --timeout 5 --index-url $(CPU_INDEX) torch \
-			2>/dev/null && exit; \
-		echo "that build cannot be reached"; \
-	fi; \
-	echo "installing PyTorch$$($(IS_LINUX) && echo ' with CUDA: about 3 GB')"; \
-	$(PIP_WITH_PROGRESS) torch
+	build=$(or $(TORCH_BUILD),$$(cat $(BUILD_FILE) 2>/dev/null || { $(FIND_BUILD); })); \
+	echo "installing PyTorch's build $$build (TORCH_BUILD): 200 MB, or some GB for NVIDIA or AMD"; \
+	case $$build in \
+		pypi) $(PIP_WITH_PROGRESS) torch ;; \
+		cpu) $(PIP_WITH_PROGRESS) --no-deps --retries 0 --timeout 5 --index-url $(CPU_INDEX) torch \
+			2>/dev/null ;; \
+		*) $(PIP_WITH_PROGRESS) --index-url $(TORCH_INDEXES)/$$build torch ;; \
+	esac || { \
+		echo "make: the build $$build cannot be installed; see docs/systems.md" >&2; \
+		[ -z "$(TORCH_BUILD)" ] && [ $$build != pypi ] || exit 1; \
+		echo "installing PyTorch from PyPI instead: about 3 GB"; \
+		build=pypi; $(PIP_WITH_PROGRESS) torch; \
+	} && echo $$build >$(BUILD_FILE)
+
+# pip would keep the torch that it finds, and two builds of CUDA overwrite each other's files.
+same-build:
+	@[ ! -e $(BASE) ] || [ "$$(cat $(BUILD_FILE) 2>/dev/null)" = $(TORCH_BUILD) ] || { \
+		echo "make: $(VENV) was set up with another build of torch." \
+			"Replace it: make clean install TORCH_BUILD=$(TORCH_BUILD)" >&2; exit 1; }
 
 # Dependency groups need pip 25.1; the pip that comes with a Python is often older.
-$(BASE): pyproject.toml $(CONSTRAINTS)
+$(BASE): pyproject.toml $(CONSTRAINTS) | $(if $(TORCH_BUILD),same-build)
 	@command -v $(PYTHON) >/dev/null || { \
 		echo "make: there is no $(PYTHON); decent needs Python 3.11 or newer." \
 			"Install one, or name it: make PYTHON=/path/to/python3.11" >&2; exit 1; }
