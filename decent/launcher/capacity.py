@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import warnings
 
+from decent.config import Config
 from decent.errors import ConfigError, InputWarning
-from decent.system import cards, resources
+from decent.system import cards, resources, torch_build
 
 TRAINING_MB = 50
 COMMUNICATOR_MB = 25
@@ -56,6 +57,20 @@ def warn_of_shared_gpus(workers: int, gpus_per_worker: int) -> None:
             InputWarning,
             stacklevel=2,
         )
+
+
+def check_gpus(config: Config) -> None:
+    """Raise ConfigError if the run may use a GPU on which torch fails.
+
+    A build for other devices only gets a warning: the GPU may be a laptop's, and meant to be idle.
+    """
+    may_use_gpu = config.script.is_set or config.runtime.device != "cpu"
+    problem = torch_build.try_gpus().problem if may_use_gpu else ""
+    if torch_build.FOR_OTHER_DEVICES.search(problem):
+        warnings.warn(f"training on the CPU, because {problem}", InputWarning, stacklevel=2)
+    elif problem:
+        remedy = f"or set {cards.VISIBLE} to the GPUs that work, or to -1 for the CPU"
+        raise ConfigError(problem, remedy=remedy)
 
 
 def check_capacity(workers: int, neighbours: int, apart: bool = False) -> None:

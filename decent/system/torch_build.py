@@ -17,6 +17,8 @@ from decent.system import cards
 INDEXES = "https://download.pytorch.org/whl"
 INSTRUCTIONS = "https://pytorch.org/get-started/locally/"
 ANSWER_S = 180.0
+FOR_OTHER_DEVICES = re.compile("is built without CUDA|Found no NVIDIA driver")
+"""matches the problem of a build for CPUs, and of one for NVIDIA on a machine without its GPUs"""
 TRY_GPUS = """
 import sys, torch
 if not (torch.version.cuda or torch.version.hip):

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import re
+import warnings
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import patch
 
@@ -12,10 +14,14 @@ import pytest
 import torch
 from cli.conftest import decent
 
+from decent import config as configs
 from decent.config import Config
+from decent.errors import ConfigError
+from decent.launcher.capacity import check_gpus
 from decent.plan import machine
 from decent.runtime.process.environment import show_own_gpu
 from decent.system import cards
+from system.imitated_cards import imitate_cards
 
 Install = Callable[[int], None]
 
@@ -87,6 +93,32 @@ def test_a_torch_without_cuda_is_named_under_wsl(
     os.environ["PATH"] = "nowhere"
     monkeypatch.setattr(cards, "WSL_PROGRAMS", str(Path.cwd()))
     assert "is built without CUDA" in machine._check_devices(Config()).remedy
+
+
+@pytest.mark.parametrize(
+    ("change", "device", "error", "warning"),
+    [
+        ("", "auto", "", ""),
+        ("torch.cuda.init.side_effect = OSError('driver is too old')", "auto", "too old", ""),
+        ("torch.ones.side_effect = OSError('no kernel image')", "auto", "no kernel image", ""),
+        ("import os; os.abort()", "auto", "exit code -6", ""),
+        ("import os; os.abort()", "cpu", "", ""),
+        ("torch.version.cuda = torch.version.hip = None", "auto", "", "built without CUDA"),
+        ("torch.cuda.init.side_effect = OSError('Found no NVIDIA driver')", "auto", "", "NVIDIA"),
+    ],
+)
+def test_gpus_are_tried_before_a_run(
+    tmp_path: Path, change: str, device: str, error: str, warning: str
+) -> None:
+    config = configs.load(None, [f"runtime.device={device}"])
+    variables = imitate_cards(tmp_path, 1, change) | {cards.VISIBLE: "0"}
+    with patch.dict(os.environ, variables), warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        with pytest.raises(ConfigError, match=error) if error else nullcontext():
+            check_gpus(config)
+        os.environ[cards.VISIBLE] = "-1"  # the error's remedy
+        check_gpus(config)
+    assert [warning in str(each.message) for each in caught] == [True] * bool(warning)
 
 
 SCRIPT = """
