@@ -14,12 +14,13 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from typing import BinaryIO
 
 import xxhash
 
 from decent.errors import DamagedFile
 from decent.files.writing import is_disk_full, write_atomic
-from decent.system.files import replace
+from decent.system.files import flush_to_disk, replace
 
 SUFFIX = ".xxh3"
 PIECE = 1 << 20
@@ -64,6 +65,26 @@ def updating_digest(path: Path) -> Iterator[None]:
     except OSError as error:
         if not is_disk_full(error):
             raise
+
+
+@contextmanager
+def writing_in_place(path: Path) -> Iterator[BinaryIO]:
+    """Open a new file at `path` for readers that ignore it until it has a digest.
+
+    This avoids renaming a large file, which a mounted bucket does by copying it.
+    """
+    path.parent.mkdir(parents=True, exist_ok=True)
+    remove_with_digest(path)
+    try:
+        with path.open("xb") as file:
+            yield file
+        flush_to_disk(path)
+        write_digest(path)
+    except BaseException:
+        remove_with_digest(path)
+        raise
+    flush_to_disk(digest_path(path))
+    flush_to_disk(path.parent)
 
 
 def remove_with_digest(path: Path) -> None:

@@ -10,7 +10,7 @@ import secrets
 import stat
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -55,7 +55,8 @@ def replacing_atomically(path: Path, durable: bool = False, mode: int = 0o666) -
     mode = stat.S_IMODE(temporary.stat().st_mode)
     try:
         yield temporary
-        temporary.chmod(mode)  # the block may have created the file again
+        with suppress(OSError):  # a bucket has no modes
+            temporary.chmod(mode)  # the block may have created the file again
         if durable:
             flush_to_disk(temporary)
         replace(temporary, path)

@@ -96,7 +96,7 @@ def _link_or_copy(source: Path, target: Path) -> None:
     try:
         os.link(source, target)
     except OSError:
-        shutil.copy(source, target)
+        shutil.copyfile(source, target)
 
 
 def set_aside(out: Path, worker: int) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import os
+import shutil
 import sys
 import time
 from pathlib import Path
@@ -15,11 +17,13 @@ BINARY: int = getattr(os, "O_BINARY", 0)
 """a flag of `os.open`: without it, Windows changes line endings"""
 REPLACE_S = 5.0
 """how long a reader may keep a file from being replaced"""
+UNSUPPORTED = errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.EXDEV
+"""how a file system, such as a mounted bucket, says that it lacks an operation"""
 
 
 def replace(source: Path, target: Path) -> None:
     """Rename `source` to `target`, which may exist. Windows refuses that while either is open, also
-    in a virus scanner, so it is tried again for a while."""
+    in a virus scanner, so it is tried again for a while. Where nothing can be renamed, copy it."""
     end_s = time.perf_counter() + REPLACE_S
     while True:
         try:
@@ -28,7 +32,23 @@ def replace(source: Path, target: Path) -> None:
         except PermissionError:
             if not WINDOWS or target.is_dir() or time.perf_counter() > end_s:
                 raise
+        except OSError as error:
+            if error.errno not in UNSUPPORTED or target.is_symlink():
+                raise
+            _copy_and_delete(source, target)
+            return
         time.sleep(0.01)
+
+
+def _copy_and_delete(source: Path, target: Path) -> None:
+    if source.is_dir() and not source.is_symlink():
+        target.mkdir()
+        for each in [*source.iterdir()]:
+            _copy_and_delete(each, target / each.name)
+        source.rmdir()
+    else:
+        shutil.copyfile(source, target, follow_symlinks=False)
+        source.unlink()
 
 
 def flush_to_disk(path: Path) -> None:
@@ -38,6 +58,9 @@ def flush_to_disk(path: Path) -> None:
     descriptor = os.open(path, os.O_RDWR if WINDOWS else os.O_RDONLY)
     try:
         os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in UNSUPPORTED:
+            raise
     finally:
         os.close(descriptor)
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import sys
+import tempfile
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from decent.system import FAST_PATHS
@@ -18,10 +21,15 @@ else:
     import fcntl
 
     class PathLock:
-        """An exclusive lock on an existing file or folder. It also works within one process."""
+        """An exclusive lock on an existing file or folder. It also works within one process.
+
+        If its file system has no locks, as a mounted bucket, a temporary file is locked in its
+        place. That only keeps out processes of this machine and user.
+        """
 
         def __init__(self, path: Path) -> None:
             self.descriptor = os.open(path, os.O_RDONLY)
+            self._path: Path | None = path.resolve()  # None once the temporary file is used
 
         def acquire(self, wait: bool) -> bool:
             """Acquire the lock, blocking only if `wait` is true; return whether it succeeded."""
@@ -29,11 +37,25 @@ else:
                 fcntl.flock(self.descriptor, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
             except BlockingIOError:
                 return False
+            except OSError:
+                if self._path is None:
+                    raise
+                self._use_temporary_file(self._path)
+                return self.acquire(wait)
             return True
+
+        def _use_temporary_file(self, path: Path) -> None:
+            name = f"decent-{os.geteuid()}-{hashlib.sha256(bytes(path)).hexdigest()[:32]}.lock"
+            flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW
+            descriptor = os.open(Path(tempfile.gettempdir(), name), flags, 0o600)
+            os.close(self.descriptor)
+            self.descriptor = descriptor
+            self._path = None
 
         def close(self) -> None:
             """Release the lock, also if this process has forked since it took it."""
-            fcntl.flock(self.descriptor, fcntl.LOCK_UN)
+            with suppress(OSError):  # then it was never locked
+                fcntl.flock(self.descriptor, fcntl.LOCK_UN)
             os.close(self.descriptor)
 
     def lock_byte(descriptor: int, byte: int) -> None:

@@ -27,7 +27,7 @@ from decent.errors import DamagedFile
 from decent.files import digests
 from decent.files.run_folder import RunFolder
 from decent.files.worker_log import say
-from decent.files.writing import read_stored, replacing_durably, write_stored
+from decent.files.writing import read_stored, write_stored
 from decent.worker import CheckpointSpan, Tree, consistent_cut
 from decent.worker import checkpoint as trees
 
@@ -228,7 +228,7 @@ def resume_points(
 def write(path: Path, tree: Tree) -> None:
     """Write the communicator's state with its format version, without copying the arrays."""
     values, arrays = trees.pack(compat.add_format_number(tree))
-    with digests.updating_digest(path), replacing_durably(path) as file:
+    with digests.writing_in_place(path) as file:
         np.savez(file, **{TREE: np.frombuffer(values, np.uint8)}, **arrays)  # type: ignore[arg-type]
 
 

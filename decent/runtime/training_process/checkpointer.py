@@ -30,7 +30,6 @@ from decent.files import digests
 from decent.files.journal import Journal
 from decent.files.run_folder import RunFolder
 from decent.files.worker_log import say
-from decent.files.writing import replacing_durably
 from decent.model.frozen import is_name_under
 from decent.model.inventory import ParameterInventory
 from decent.model.memory import digest_tensors, has_storage
@@ -328,7 +327,7 @@ class Checkpointer:
 
 def _write_checkpoint(files: Checkpoints, span: CheckpointSpan, state: TrainingState) -> None:
     path = files.path(span, "training")
-    with digests.updating_digest(path), replacing_durably(path) as file:
+    with digests.writing_in_place(path) as file:
         torch.save(compat.add_format_number(state), file)
     files.prune()
 
