@@ -260,8 +260,8 @@ class RuntimeTable(Strict, frozen=True):
     checkpoint_every: Whole = 0
     """Maximum number of steps between checkpoints. 0 turns them off."""
     checkpoint_s: Annotated[float, Meta(ge=0, le=1e12)] | None = None
-    """Seconds between timed checkpoints; large ones are written less often. The default is 60 with
-    invitations, and otherwise 0 (off)."""
+    """Seconds between timed checkpoints; large ones are written less often. The default is 60
+    between machines, and otherwise 0 (off)."""
     restarts: Whole = 0
     """How many times a failed worker is restarted."""
     min_workers: Count | None = None

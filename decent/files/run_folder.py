@@ -113,7 +113,7 @@ class WorkerFolder:
         self.finish = path / "finish"
         """exists if it was asked to end the training of all workers"""
         self.checkpoints = path / "checkpoints"
-        """with `--checkpoint-every`, and in invited runs until the merge"""
+        """with `--checkpoint-every`, and between machines until the merge"""
         self.checkpoint_list = path / "checkpoints.json"
         """a list of them, for other machines"""
         self.endpoint = path / "endpoint.json"

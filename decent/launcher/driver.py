@@ -48,6 +48,8 @@ from decent.runtime.shared.checkpoint_files import Checkpoints
 from decent.runtime.shared.endpoints import Endpoint, Endpoints
 
 POLL_S = 0.1
+CHECKPOINT_S = 60.0
+"""the default time between two checkpoints"""
 FIRST_MODEL = "first model"
 """the name of the document that describes the model at the start (see `common_start`)"""
 
@@ -121,7 +123,7 @@ class MachineDriver(supervisor.StartStopControl):
         connection: MachineConnection,
         on_status: supervisor.OnStatus,
     ) -> None:
-        self._config = config
+        self._config = _with_timed_checkpoints(config)
         self._out = out
         self._files = RunFolder(out)
         self._stored = stored
@@ -282,6 +284,13 @@ class MachineDriver(supervisor.StartStopControl):
     def _discard_checkpoints(self) -> None:
         for worker in self._own.workers:
             Checkpoints(self._out, worker, _group_size(self._config)).discard(after=-1)
+
+
+def _with_timed_checkpoints(config: Config) -> Config:
+    """Return `config` with the default of `runtime.checkpoint_s` between machines."""
+    if config.runtime.checkpoint_s is not None or config.method.name != "network":
+        return config  # round-based methods have no checkpoints
+    return replace(config, runtime=replace(config.runtime, checkpoint_s=CHECKPOINT_S))
 
 
 def _group_size(config: Config) -> int:

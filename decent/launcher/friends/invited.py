@@ -42,8 +42,6 @@ from decent.launcher.servers import Place, parse_valid_addresses
 from decent.system.sockets import LOOPBACK
 from decent.transport.local_network import LocalNetwork
 
-CHECKPOINT_S = 60.0
-"""the default time between two checkpoints"""
 MOST_ADDRESSES = 10
 """the most addresses in an invitation code"""
 
@@ -91,8 +89,6 @@ class Participant:
         Raises ConfigError if there is no place or no model to begin with, or the run has ended;
         RuntimeFault if this machine is removed from it.
         """
-        if config.runtime.checkpoint_s is None:
-            config = replace(config, runtime=replace(config.runtime, checkpoint_s=CHECKPOINT_S))
         out.mkdir(parents=True, exist_ok=True)
         with folder_lock(out), ExitStack() as stack:
             if self.earlier is not None:
