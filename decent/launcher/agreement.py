@@ -292,7 +292,7 @@ class SettingsMatchCheck:
                 InputWarning,
                 stacklevel=2,
             )
-        if theirs.arguments != self._terms.arguments[: len(theirs.arguments)]:
+        if theirs.arguments != self._terms.arguments:
             ours = shlex.join(self._terms.arguments) or "no arguments"
             others = _printable(shlex.join(theirs.arguments)) or "no arguments"
             warnings.warn(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import warnings
 from pathlib import Path
 
 import msgspec
@@ -15,6 +16,7 @@ from decent.cli import declarations
 from decent.config import Config
 from decent.errors import ConfigError, InputWarning
 from decent.files.run_folder import RunFolder
+from decent.inputs.script import Script
 from decent.launcher.agreement import MAY_DIFFER, LaunchSettings, SettingsMatchCheck
 
 SHARED = {
@@ -141,3 +143,19 @@ def test_another_version_is_a_warning(tmp_path: Path) -> None:
     path.write_text(json.dumps(json.loads(path.read_text()) | {"decent": "0.0.9"}))
     with pytest.warns(InputWarning, match="version 0.0.9"):
         second.check()
+
+
+@pytest.mark.parametrize("theirs", ["", "--epochs 3", "--epochs 3 --fast"])
+@pytest.mark.parametrize("ours", ["", "--epochs 3", "--epochs 4", "--epochs 3 --fast"])
+def test_other_arguments_are_named_and_allowed(tmp_path: Path, ours: str, theirs: str) -> None:
+    scripts = [Script(file="train.py", arguments=(*each.split(),)) for each in (theirs, ours)]
+    first, second = (
+        SettingsMatchCheck(config({}).running(script), tmp_path, [me])
+        for me, script in enumerate(scripts)
+    )
+    first.publish()
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        second.check()
+    assert len(caught) == (ours != theirs)
+    assert all(f"({ours}" in str(each.message) for each in caught)
+    assert all(f"worker 0 ({theirs}" in str(each.message) for each in caught)
