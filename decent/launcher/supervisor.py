@@ -285,20 +285,22 @@ class Supervisor:
         return GATE_REFRESH_S if is_recent and is_waiting else REFRESH_S
 
     def _report_absent_workers(self) -> None:
-        """Tell local workers not to wait for absent peers, once `min_workers` have started."""
+        """Tell local workers not to wait for absent peers, once `min_workers` have started.
+
+        Workers that need another's model go on waiting until one of the others has an address.
+        """
         least = self.config.runtime.min_workers
         starting = any(process.state == "starting" for process in self.processes)
         if not (self._here and least and starting):
             return
-        workers = range(self._run.workers)
-        absent = [
-            worker
-            for worker in workers
-            if worker not in self._here and not self._files.worker(worker).endpoint.exists()
-        ]
-        if len(workers) - len(absent) >= least:
-            for worker in absent:
-                Endpoints(self.out).publish(worker, Endpoint(gone=NOT_STARTED))
+        endpoints = Endpoints(self.out)
+        others = {*range(self._run.workers), *endpoints.workers()} - {*self._here}
+        started = [worker for worker in others if self._files.worker(worker).endpoint.exists()]
+        if self._run.returning and not any(endpoints.find(worker).address for worker in started):
+            return
+        if len(self._here) + len(started) >= least:
+            for worker in others - {*started}:
+                endpoints.publish(worker, Endpoint(gone=NOT_STARTED))
 
     def _open_start_gate(self, control: StartStopControl) -> None:
         """Let all workers begin to train at the same time, when the last one is ready."""

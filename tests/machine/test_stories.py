@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import permutations
+
 import pytest
 from msgspec.structs import replace
 
@@ -73,6 +75,7 @@ def test_a_machine_that_returns_disturbs_nobody() -> None:
 
 def test_assigned_machines_resume_from_their_own_checkpoints() -> None:
     world = trained_together(PC, PC, LAPTOP, is_assigned=True)
+    world.least = 3
     for computer in world.computers:
         computer.power_cut()
     for computer in world.computers:
@@ -80,6 +83,79 @@ def test_assigned_machines_resume_from_their_own_checkpoints() -> None:
         world.pass_time(6)
     assert all(map(leads, world.computers))
     assert len({each.own.run for each in world.training()}) == 1
+
+
+@pytest.mark.parametrize("survivor", range(3))
+def test_any_one_folder_continues_the_run_at_once_and_newcomers_join(survivor: int) -> None:
+    world = World([PC] * 6, 3, is_assigned=True)
+    for computer in world.computers[:3]:
+        computer.start()
+    world.pass_time(60)
+    for computer in world.computers[:3]:
+        computer.power_cut()
+    resumed = world.computers[survivor]
+    had = resumed.folder.checkpoints[-1].truth
+    resumed.start()
+    world.pass_time(START_S // 2)
+    assert world.training() == [resumed]
+    for number in {*range(3)} - {survivor}:
+        world.computers[3 + number].start()
+    world.pass_time(10)
+    assert [each.worker.truth > had for each in world.training()] == [True] * 3
+    assert {each.own.run for each in world.training()} == {resumed.own.run}
+
+
+@pytest.mark.parametrize("least", [1, 3])
+@pytest.mark.parametrize("pause_s", [0, 4, 9])
+@pytest.mark.parametrize("order", [*permutations(range(3))], ids=str)
+def test_the_newest_folder_wins_in_any_order(order: tuple[int], pause_s: int, least: int) -> None:
+    world = trained_together(PC, PC, PC, is_assigned=True)
+    world.least = least
+    for computer in world.computers:
+        computer.power_cut()
+        world.pass_time(60)
+    newest = world.computers[-1]
+    had = newest.folder.checkpoints[-1].truth
+    for number in order:
+        world.computers[number].start()
+        world.pass_time(pause_s)
+    world.pass_time(30)
+    assert [*map(leads, world.computers)] == [False, False, True]
+    assert [each.worker.truth > had for each in world.training()] == [True] * 3
+
+
+def test_a_folder_that_others_have_overtaken_keeps_its_model() -> None:
+    world = trained_together(PC, PC, is_assigned=True)
+    older, newer = world.computers
+    older.power_cut()
+    world.pass_time(30)
+    newer.power_cut()
+    had = newer.folder.checkpoints[-1]
+    older.start()
+    world.pass_time(90)
+    newer.start()
+    world.pass_time(10)
+    assert newer.folder.kept == [had]
+    assert newer.worker.truth > had.truth
+
+
+@both_kinds
+@pytest.mark.parametrize(("ended", "may_join"), [([0], True), ([1], True), ([0, 1], False)])
+def test_a_script_that_ends_early_does_not_close_the_run(
+    is_assigned: bool, ended: list[int], may_join: bool
+) -> None:
+    world = World([PC, PC, PC], 3, is_assigned)
+    *first, newcomer = world.computers
+    for computer in first:
+        computer.start()
+    world.pass_time(30)
+    for number in ended:
+        first[number].worker.state = "merging"
+    world.pass_time(5)
+    newcomer.start()
+    world.pass_time(15)
+    assert (newcomer in world.training()) == may_join
+    assert newcomer.error.startswith("training has finished") != may_join
 
 
 def test_assigned_machines_begin_together_and_name_a_missing_one() -> None:

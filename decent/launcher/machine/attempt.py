@@ -100,7 +100,7 @@ class StartAttempt:
         resumes = bool(self._start.spans) and not setup.apart
         if len(counted) >= setup.least and not (loading and resumes):
             return None
-        if setup.workers - len(now.missing_workers) < setup.least:
+        if not now.has_enough_workers:
             return now.wait_for_missing()
         if own.state == "ready":
             return WaitDecision(f"waiting for {format_machine_names(loading)} to get ready")

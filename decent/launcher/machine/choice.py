@@ -83,9 +83,9 @@ def decide_how_to_start(now: DecisionInputs, waited_s: float) -> StartDecision |
     leader = succession.choose_leader(now.own, present)
     if leader is not None and leader is not now.own:
         return _follow_leader(now, leader)
-    resumes_together = now.setup.is_assigned and (leader is None or bool(now.stored.spans))
+    needs_others = leader is None or (bool(now.stored.spans) and not now.has_enough_workers)
     is_patient = waited_s < now.setup.start_s and not machines_serving_a_model(present)
-    if resumes_together and is_patient and now.missing_workers:
+    if now.setup.is_assigned and needs_others and is_patient and now.missing_workers:
         return now.wait_for_missing()
     if leader is not None:
         return _start_as_leader(now)

@@ -41,6 +41,12 @@ class DecisionInputs:
         there = {worker for each in (self.own, *self.roster.present) for worker in each.workers}
         return [worker for worker in range(self.setup.workers) if worker not in there]
 
+    @property
+    def has_enough_workers(self) -> bool:
+        """Whether the online machines run as many workers as training needs."""
+        there = {worker for each in (self.own, *self.roster.present) for worker in each.workers}
+        return len(there) >= self.setup.least
+
     def wait_for_missing(self) -> WaitDecision:
         """Return a `WaitDecision` whose message lists the workers that no machine has started."""
         numbers = ", ".join(map(str, self.missing_workers))

@@ -122,10 +122,13 @@ def superseded_by(
 def why_too_late_to_join(
     others: Sequence[MembershipRecord], present: Sequence[MembershipRecord]
 ) -> str:
-    """Return why it is too late to join the run; an empty string if it is not."""
+    """Return why it is too late to join the run; an empty string if it is not.
+
+    A script may end early, so a machine that waits for the merge ends no run in which others train.
+    """
     merging = [each for each in present if each.state == "merging"]
     done = [each for each in others if each.state == "done"]
-    if merging:
+    if merging and not any(each.state == "training" for each in present):
         return (
             f"training has finished, and {format_machine_names(merging)} will have the merged model"
         )
