@@ -351,6 +351,7 @@ def plan_to_resume(folder: Path, settings: Iterable[str] = ()) -> Plan:
 
     Its configuration stays, except for `settings` of where and how the workers run.
     """
+    settings = [*resuming.without_former_addresses(folder), *settings]
     stored = resuming.read_configuration(folder, settings)
     config = resuming.with_local_script(folder, stored)
     resuming.check_trusted(folder, config)

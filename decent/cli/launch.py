@@ -222,6 +222,7 @@ def launch(
                 remote.launch(machines, arguments_for_workers(ctx), partial(click.echo, err=True))
             )
     start: Engine = launch
+    first_worker = 0
     if resume is None:
         target, script = config_and_script(targets, module, ctx.meta[SCRIPT_ARGUMENTS])
         complete = own if engine else run.with_default_workers(target, own, script)
@@ -238,6 +239,7 @@ def launch(
             click.echo(f"decent: warning: {damage}. Using the checkpoint before it", err=True)
         plan = run.plan_to_resume(resume, replace(own, workers=None))
         start = partial(launch, resume=found)
+        first_worker = min(found.running, default=0)
     runtime = plan.config.runtime
     words = arguments_for_workers(ctx)
     if hosts and not own.out:  # the same folder on all hosts, so that they can resume it
@@ -253,7 +255,7 @@ def launch(
         size = plan.topology.n, runtime.fixed_threads, runtime.gpus_per_worker, runtime.restarts
         ctx.exit(actors.launch(*size, words, click.echo))
     else:
-        ctx.exit(run.execute_plan(plan, start, own))
+        ctx.exit(run.execute_plan(plan, start, own, first_worker=first_worker))
 
 
 def _print_dry_run(

@@ -39,6 +39,11 @@ from decent.system import shell
 CommandFor = Callable[[Path], Sequence[str]]
 TITLE_WAIT_S = 10.0
 """how long the first line of a log waits for a script to say which method it uses"""
+CHANGEABLE = (
+    *("restarts", "checkpoint_every", "min_workers", "insecure", "duration", "until"),
+    *("announce", "machine"),
+)
+"""the options that may be given with --resume"""
 CHANGED_AFTER_MERGE = (
     "  It has the weights of the last step. The script has changed them since,\n"
     "  by about {percent:g} %, so only the script's own files have its result."
@@ -108,10 +113,9 @@ def plan_to_join(
 def plan_to_resume(folder: Path, options: RunOptions) -> Plan:
     """Return the plan that resumes the run in `folder`.
 
-    Its configuration stays, except for restarts, checkpoints, encryption and the deadline.
+    Its configuration stays, except for the options `CHANGEABLE`.
     """
-    changeable = ("restarts", "checkpoint_every", "insecure", "duration", "until")
-    kept = RunOptions(**{name: getattr(options, name) for name in changeable})
+    kept = RunOptions(**{name: getattr(options, name) for name in CHANGEABLE})
     if len(kept.overrides()) != len(options.overrides()) or options.out:
         raise click.UsageError(
             "--resume uses the configuration and the folder of that run, so -n, --set, --seed, "
@@ -121,7 +125,11 @@ def plan_to_resume(folder: Path, options: RunOptions) -> Plan:
 
 
 def execute_plan(
-    plan: Plan, engine: Engine, options: RunOptions, again: CommandFor = command_to_resume
+    plan: Plan,
+    engine: Engine,
+    options: RunOptions,
+    again: CommandFor = command_to_resume,
+    first_worker: int = 0,
 ) -> int:
     """Execute the planned run, print its results, and return the exit code.
 
@@ -129,7 +137,8 @@ def execute_plan(
     """
     for notice in plan.unused_notices():
         click.echo(f"decent: warning: {notice}", err=True)
-    result = execution.run_plan(plan, engine, partial(show_live_run, plan, options))
+    monitor = partial(show_live_run, plan, options, first_worker=first_worker)
+    result = execution.run_plan(plan, engine, monitor)
     interrupted = result.summary["interrupted"]
     if options.compare and not interrupted:
         result = _add_comparison(plan, result)
@@ -204,10 +213,12 @@ class RunTitle:
 
 
 @contextmanager
-def show_live_run(plan: Plan, options: RunOptions, folder: Path) -> Iterator[Callable[..., None]]:
+def show_live_run(
+    plan: Plan, options: RunOptions, folder: Path, first_worker: int = 0
+) -> Iterator[Callable[..., None]]:
     """Show the run in `folder`: its progress, and what the workers print.
 
-    That is the output of the first worker if it runs a script, and of all with --tee. With
+    That is the output of the `first_worker` if it runs a script, and of all with --tee. With
     --metrics-port the statuses are served too. Yields the function that takes each new status, and
     a note to show next to it.
     """
@@ -216,7 +227,7 @@ def show_live_run(plan: Plan, options: RunOptions, folder: Path) -> Iterator[Cal
     if options.tee:
         printed = workers
     elif plan.config.script.is_set:
-        printed = workers if options.joins else range(1)
+        printed = workers if options.joins else range(first_worker, first_worker + 1)
     console = make_console(stderr=True)
     names = [plan.topology.name(me) for me in workers]
     view = observe.LiveView(console, plan.title, names, folder=folder)

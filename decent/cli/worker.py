@@ -70,6 +70,7 @@ def worker(
     from decent.launcher import hosts
     from decent.launcher.assigned import AssignedWorkers, default_rendezvous
     from decent.launcher.rendezvous import RendezvousAddress
+    from decent.launcher.resume import former_workers
     from decent.system import fork_server
 
     address = rendezvous or default_rendezvous(os.environ)
@@ -104,7 +105,7 @@ def worker(
         target, script = config_and_script(targets, module, ctx.meta[SCRIPT_ARGUMENTS])
         if not place:
             own = replace(own, joins=True)
-            place = _former_workers(resume or own.out)
+            place = former_workers(resume or own.out)
             if not resume:
                 place, own = _with_size_of_run(place, own, target, script, meeting, token)
         share = AssignedWorkers(place, meeting, token, interface, may_start_over=resume is None)
@@ -114,14 +115,6 @@ def worker(
             plan = run.plan_to_join(target, own, script, place or (0,))
         fork_server.prepare_early()  # it imports torch while the machines find each other
         ctx.exit(run.execute_plan(plan, share.launch, own, resume_command))
-
-
-def _former_workers(folder: Path | None) -> tuple[int, ...]:
-    """Return the workers that this machine has run in `folder` before."""
-    from decent.files.machines import read_machines
-
-    machines = read_machines(folder) if folder else []
-    return next((tuple(each.workers) for each in machines if each.here), ())
 
 
 def _with_size_of_run(

@@ -12,8 +12,11 @@ from anyone, so the code that it would run has to be named (see `trust`).
 from __future__ import annotations
 
 import hashlib
+import os
+import re
 import secrets
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path, PureWindowsPath
 from typing import Annotated, Any
 
@@ -25,11 +28,13 @@ from decent.compat.run import with_script
 from decent.config import NAMED, PLACES, Config, Strict
 from decent.errors import ConfigError, DamagedFile
 from decent.files import digests
+from decent.files.machines import read_machines
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_json
 from decent.inputs import toml, trust
 from decent.inputs.script import NONE, Script
 from decent.launcher.machine.stored import best_cut, checkpoints_in_cut
+from decent.launcher.rendezvous import own_address
 from decent.launcher.stored_models import read_stored
 from decent.merge import check_works_over_network
 from decent.runtime.shared import checkpoint_files
@@ -46,6 +51,7 @@ METHOD_KEYS = ("averaging", "dynamics.name", "exchange.codec", "schedule.name", 
 """keys whose defaults have changed between releases"""
 NOT_STORED = ("script", "chunk_kib", "spans", "returning", "running", "damaged", "shared_name")
 """fields of `RunRecord` that `run.json` does not have"""
+FOLDERS_OF_PATH = re.compile(r"(^|=)(?:/|[A-Za-z]:\\)(?:.*[/\\])?(?=.)")
 
 
 def check_not_simulated(config: Config) -> None:
@@ -257,16 +263,43 @@ def read_configuration(out: Path, overrides: Iterable[str] = ()) -> Config:
 def with_local_script(out: Path, config: Config) -> Config:
     """Return `config` with its script's path fixed for a run copied from another machine.
 
-    If the stored path does not exist, the file of the same name in the current folder is used.
+    The script is looked for where it is if it was copied along with `out`, then at its stored path,
+    and then in the current folder.
     """
     stored = config.script.file
-    if stored is None or Path(stored).is_file() or _is_original_folder(out):
+    if stored is None or _is_original_folder(out):
         return config
-    local = Path(PureWindowsPath(stored).name)  # which knows both separators
-    if not local.is_file():
+    candidates = [Path(stored), Path(PureWindowsPath(stored).name)]  # which knows both separators
+    if began_at := _location_at_start(out):
+        with suppress(ValueError):  # they were on two drives
+            candidates.insert(0, out.resolve() / os.path.relpath(stored, began_at[0]))
+    local = next(filter(Path.is_file, candidates), None)
+    if local is None:
         return config
     script = msgspec.structs.replace(config.script, file=str(local.resolve()))
     return msgspec.structs.replace(config, script=script)
+
+
+def without_former_addresses(out: Path) -> list[str]:
+    """Return settings, as KEY=VALUE, that undo the addresses which `out` has of another machine."""
+    try:
+        own_address(read_configuration(out).runtime.host)
+    except ConfigError:
+        return ['runtime.announce=""', f'runtime.host="{configs.RuntimeTable().host}"']
+    return [] if _is_original_folder(out) else ['runtime.announce=""']
+
+
+def former_workers(out: Path | None) -> tuple[int, ...]:
+    """Return the workers that the machine of the folder `out` has run.
+
+    If `machines.json` was cut off, as it may be in a bucket, their checkpoints tell.
+    """
+    if out is None:
+        return ()
+    for machine in read_machines(out):
+        if machine.here:
+            return tuple(machine.workers)
+    return tuple(each.me for each in RunFolder(out).existing_workers() if each.checkpoints.is_dir())
 
 
 def _is_run_finished(out: Path) -> bool:
@@ -303,7 +336,8 @@ def prepare_resume(
     """
     run = read_unfinished_run(out)
     config = read_configuration(out)
-    check_trusted(out, with_local_script(out, config))
+    local = with_local_script(out, config)
+    check_trusted(out, local)
     check_unchanged(out, config)
     if config.method.name not in ("network", "ideal"):
         raise ConfigError(
@@ -356,7 +390,10 @@ def prepare_resume(
         damaged=tuple(damaged),
         location=folder_identity(out),
     )
-    return run if run.config is not None else _with_missing_fields(run, out, config)
+    if run.config is None:
+        return _with_missing_fields(run, out, local)
+    script = msgspec.to_builtins(local.script)
+    return msgspec.structs.replace(run, config=run.config | {"script": script})
 
 
 def _points_of_all_machines(
@@ -489,12 +526,15 @@ def check_same_run(out: Path, config: Config) -> None:
     if changed:
         raise ConfigError(
             f"-o {out}: this folder has another run: {'; '.join(changed[:3])}",
-            remedy="choose a new or an empty folder for -o",
+            remedy="repeat the command that began it, or choose a new or an empty folder for -o",
         )
 
 
 def config_changes(out: Path, config: Config) -> list[str]:
-    """Return how `config` differs from the configuration that the run in `out` began with."""
+    """Return how `config` differs from the configuration that the run in `out` began with.
+
+    If `out` has moved, its project may have too. Then only the last part of a path counts.
+    """
     run = read_run_file(out)
     if run.config is None:
         return []
@@ -502,14 +542,24 @@ def config_changes(out: Path, config: Config) -> list[str]:
         began_with = msgspec.convert(run.config, Config)  # with the keys that were added since
     now = _settings_without_secrets(config)
     before = _settings_without_secrets(began_with)
+    has_moved = run.location != folder_identity(out)
     changed = []
     for key in sorted({*now, *before}):
         may_change = key == "defaulted" or (key.startswith(CHANGEABLE) and key not in FIXED)
+        if has_moved and _without_folders(now.get(key)) == _without_folders(before.get(key)):
+            continue
         if now.get(key) != before.get(key) and not may_change:
             changed.append(f"{key} is now {now.get(key)!r}, and was {before.get(key)!r}")
     if not changed and run.graph and topology_digest(config.make_topology()) != run.graph:
         changed = [f"the edges or rates of {config.topology.name} have changed"]
     return changed
+
+
+def _without_folders(value: Any) -> Any:
+    """Return a setting with only the last part of each absolute path, as in --data=/a/photos."""
+    if isinstance(value, list):
+        return [*map(_without_folders, value)]
+    return FOLDERS_OF_PATH.sub(r"\1", value) if isinstance(value, str) else value
 
 
 def _settings_without_secrets(config: Config) -> dict[str, Any]:
@@ -536,8 +586,11 @@ def folder_identity(out: Path) -> tuple[str, int]:
 
 def _is_original_folder(out: Path) -> bool:
     """Return whether the run began in this folder, which is not a copy."""
-    began_at = read_run_file(out).location if RunFolder(out).identity.is_file() else None
-    return began_at == folder_identity(out)
+    return _location_at_start(out) == folder_identity(out)
+
+
+def _location_at_start(out: Path) -> tuple[str, int] | None:
+    return read_run_file(out).location if RunFolder(out).identity.is_file() else None
 
 
 def check_trusted(out: Path, config: Config) -> None:
