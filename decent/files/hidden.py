@@ -157,6 +157,10 @@ class Overlay:
             self._removed.add(os.path.abspath(path))
         self._temporary.discard(os.path.abspath(path))
 
+    def forget_removed(self) -> None:
+        """Show the real files again that `mark_removed` has hidden."""
+        self._removed.clear()
+
     def entries(self, folder: Any) -> list[os.DirEntry[str]] | None:
         """Return the entries of a folder, or None if the worker has changed nothing in it."""
         own = self.place(folder)

@@ -124,6 +124,8 @@ class PartLimits(TypedDict, total=False):
     """Each size has to be a multiple of this."""
     whole_because: str
     """why it can bear no part at all"""
+    repeats_fully: bool
+    """whether it has to load and compute each step while it catches up"""
 
 
 class Status(TypedDict, total=False):
@@ -150,6 +152,8 @@ class Status(TypedDict, total=False):
     """the planned number of local steps"""
     epoch_end: int
     """the step at which the script's present pass over its data ends; 0 if that is not known"""
+    catching_up: str
+    """how far its script is, while that passes through earlier steps; otherwise empty"""
     loss: float | None
     exchanges: float
     models_sent: float

@@ -2,8 +2,8 @@
 
 A *log* is a text file that the script has changed after its first step. Before that step, a script
 may empty, delete or extend its logs in any way. So the supervisor copies them before the start, and
-the worker puts them back at that step. While it repeats the steps before its checkpoint, its writes
-are hidden (see `hidden`), and afterwards they follow the earlier rows.
+the worker puts them back at that step. While it catches up, its writes are hidden (see `hidden`),
+and afterwards they follow the earlier rows.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 import filecmp
 import gc
 import os
+import re
 import shutil
 from contextlib import suppress
 from io import TextIOWrapper
@@ -58,50 +59,48 @@ def _is_text(path: Path) -> bool:
 class ResumedLogs:
     """Continues the logs in the process of a `worker`'s script, including those that are open."""
 
-    def __init__(self, worker: WorkerFolder) -> None:
+    def __init__(self, run: Path, worker: WorkerFolder) -> None:
+        self._run = run.resolve()
         self._worker = worker
-        self._has_stepped = False
-        self._muted: dict[TextIOWrapper, Path] | None = None  # only while steps are repeated
+        self._muted: dict[TextIOWrapper, Path] = {}
 
-    def on_step(self, is_repeated: bool) -> None:
-        """Note the script's first step, and the end of those that it repeats.
+    def on_first_step(self, is_catching_up: bool) -> None:
+        """Put back the earlier rows, unless the script goes on from a checkpoint of its own."""
+        if is_catching_up:
+            self.mute()
+            restore(self._worker)
+        hidden.clear(self._worker.log_copies)
+        with suppress(OSError):
+            self._worker.first_step.touch()
 
-        Writes must not be hidden during the first call, nor once `is_repeated` is false.
-        """
-        if not self._has_stepped:
-            self._has_stepped = True
-            if is_repeated:
-                self._muted = self._mute_open_logs()
-                restore(self._worker)
-            hidden.clear(
-                self._worker.log_copies
-            )  # with its own checkpoint, a script keeps its logs
-            with suppress(OSError):
-                self._worker.first_step.touch()
-        elif self._muted is not None and not is_repeated:
-            self._continue_open_logs(self._muted)
-            self._muted = None
-
-    def _mute_open_logs(self) -> dict[TextIOWrapper, Path]:
-        logs = [path for _, path in hidden.files_below(self._worker.log_copies)]
-        muted = {}
+    def mute(self) -> None:
+        """Drop what the script writes to the logs that it has open."""
         for file in _open_text_files():
-            for path in filter(Path.exists, logs):
-                if os.path.samestat(os.fstat(file.fileno()), path.stat()):
-                    muted[file] = path
-        for file in muted:
-            _redirect(file, Path(os.devnull))
-        return muted
+            if isinstance(file.name, str) and not file.readable() and file not in self._muted:
+                path = Path(file.name).resolve()
+                is_same = path.is_file() and os.path.samestat(os.fstat(file.fileno()), path.stat())
+                if is_same and not path.is_relative_to(self._run):
+                    self._muted[file] = path
+                    _redirect(file, Path(os.devnull))
 
-    def _continue_open_logs(self, muted: dict[TextIOWrapper, Path]) -> None:
+    def unmute(self) -> None:
+        """Let the open logs go on in their real files, which must not be hidden any more."""
         opened_later = {str(own): path for own, path in hidden.files_below(self._worker.hidden)}
         for file in _open_text_files():
-            if path := muted.get(file) or opened_later.get(file.name):
-                if not path.exists() and file not in muted:
+            if path := self._muted.get(file) or opened_later.get(file.name):
+                if not path.exists() and file not in self._muted:
                     file.flush()
                     path.parent.mkdir(parents=True, exist_ok=True)
-                    shutil.copyfile(file.name, path)  # for its header
+                    path.write_bytes(_header_of(Path(file.name)))
                 _redirect(file, path)
+        self._muted = {}
+
+
+def _header_of(log: Path) -> bytes:
+    """Return the first line of a log, unless it has a number."""
+    with log.open("rb") as file:
+        line = file.readline()
+    return b"" if re.search(rb"(?<![\w@])\d", line) else line
 
 
 def _open_text_files() -> list[TextIOWrapper]:

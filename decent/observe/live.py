@@ -245,7 +245,7 @@ class LiveView:
         limits = []
         if sum(each.state == "training" for each in shown) > 1:
             limits = sooner.describe_limits(sooner.find_limits(statuses))
-        doing = dict.fromkeys(each.get("doing") for each in statuses)
+        doing = dict.fromkeys(map(_doing, statuses))
         last = [*doing, self._speed_text, *_describe_delays(statuses), self.note]
         lines = [
             Text(self._describe_speedup(), "bold"),
@@ -282,6 +282,8 @@ class LiveView:
 
     def _row(self, status: Status) -> list[RenderableType]:
         state = status.get("state", STATES[0])
+        if state == "training" and status.get("catching_up"):
+            state = "catching up"
         step = status.get("step") or 0
         steps = status.get("steps", status.get("end"))
         sent = status.get("bytes_sent")
@@ -337,7 +339,9 @@ def describe_statuses(statuses: Sequence[Status], workers: int = 0, details: boo
     for number, what in ((len(dead), "dead"), (len(left), "left")):
         if number:
             parts.append(f"{number} {what}")
-    parts += dict.fromkeys(each["doing"] for each in alive if each.get("doing"))
+    if state == "training" and all(each.get("catching_up") for each in alive):
+        return f"catching up: {parts[0]}, {alive[0]['catching_up']}"
+    parts += filter(None, dict.fromkeys(map(_doing, alive)))
     steps = [each.get("step") or 0 for each in alive] or [0]
     first, last = min(steps), max(steps)
     if last:
@@ -363,6 +367,13 @@ def describe_statuses(statuses: Sequence[Status], workers: int = 0, details: boo
         parts.append(f"{format_count(int(relays), 'connection')} through a relay")
     parts += _describe_delays(alive)
     return f"{state}: {', '.join(parts)}"
+
+
+def _doing(status: Status) -> str:
+    """Return what keeps a worker from training, if anything does."""
+    if status.get("catching_up") and status.get("state") == "training":
+        return f"worker {status.get('worker', 0)} is catching up: {status['catching_up']}"
+    return status.get("doing", "")
 
 
 def _describe_delays(statuses: Sequence[Status]) -> list[str]:

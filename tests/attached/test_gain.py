@@ -124,6 +124,7 @@ def test_each_step_has_the_width_of_its_own_batch(ahead: int) -> None:
     """accelerate fetches one batch in advance, so no fetch belongs to the last step of a pass."""
     loaders = LoaderTracker(MagicMock(), "auto", lambda: None, lambda _: None)
     loaders.steps = MagicMock(step=0, is_over=False, place=(0, 1), bounds_of_batch=lambda _: WHOLE)
+    loaders.steps.repeats.return_value = False
     loader = DataLoader([torch.zeros(1 + k // 2) for k in range(10)], batch_size=2)
     batches = loaders.iterate(iter, loader)
     for _ in range(ahead):

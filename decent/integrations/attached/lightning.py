@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from functools import partial
 from importlib import import_module
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -13,10 +15,13 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 from decent.files.worker_log import say
 from decent.integrations import lightning_callbacks as callbacks
 from decent.runtime.attached.choice import FrameworkInfo
+from decent.runtime.attached.gossip import AttachedGossip
+from decent.runtime.attached.handover import BEST_ELSEWHERE
 from decent.runtime.attached.hooks import override_unless_main
 from decent.runtime.attached.main_process import is_main
 from decent.runtime.attached.script import ScriptObserver
 from decent.runtime.shared.patching import patched_method, wrap_attribute
+from decent.runtime.world import here
 
 ONE_PROCESS = {"strategy": "auto", "devices": 1, "num_nodes": 1, "sync_batchnorm": False}
 """arguments with which Lightning starts no further processes"""
@@ -93,6 +98,56 @@ def _fit(
         original(trainer, *arguments, **options)
 
 
+class _BestCheckpoints:
+    """The state of a `ModelCheckpoint`, whose files are looked for in its own folder."""
+
+    def __init__(self, callback: Any) -> None:
+        self._callback = callback
+        self.best_of_peer = ""
+
+    def state_dict(self) -> dict[str, Any]:
+        state: dict[str, Any] = self._callback.state_dict()
+        return state
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        folder = self._callback.dirpath
+
+        def moved(path: str) -> str:
+            return path and str(Path(folder, Path(path).name))
+
+        paths = {name: moved(state[name]) for name in ("best_model_path", "kth_best_model_path")}
+        scores = {moved(path): score for path, score in state["best_k_models"].items()}
+        own = {"dirpath": folder, "last_model_path": self._callback.last_model_path}
+        self._callback.load_state_dict(state | paths | own | {"best_k_models": scores})
+        self.best_of_peer = paths["best_model_path"]
+
+
+class _Metrics:
+    """The latest values that the module has logged, which callbacks and schedulers watch."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"values": self._trainer.callback_metrics}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._trainer.callback_metrics.update(state["values"])
+
+
+def _pause_evaluations(trainer: Any) -> ExitStack:
+    """Stop validating, logging, saving and early stopping, until the result is closed."""
+    stack = ExitStack()
+    stack.callback(setattr, trainer, "limit_val_batches", trainer.limit_val_batches)
+    trainer.limit_val_batches = 0
+    methods = [(each, "log_metrics") for each in trainer.loggers]
+    for each in (*trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks):
+        methods += [(each, "on_train_batch_end"), (each, "on_train_epoch_end")]
+    for owner, name in methods:
+        stack.enter_context(patched_method("lightning", owner, name, lambda *_, **__: None))
+    return stack
+
+
 class _StepCallback(callbacks.EvaluationRecorder):
     """Lightning callback methods that track the training, and skip other workers' batches."""
 
@@ -100,6 +155,8 @@ class _StepCallback(callbacks.EvaluationRecorder):
         self._script = script
         self._is_own = True  # the present batch
         self._output: Any = None  # of the latest batch that was
+        self._pause: ExitStack | None = None  # while the worker catches up
+        self._checkpoints: dict[Any, _BestCheckpoints] = {}
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A copy of the Trainer does not take part in the run."""
@@ -113,6 +170,13 @@ class _StepCallback(callbacks.EvaluationRecorder):
             framework.first_step = trainer.global_step
             framework.accumulated = trainer.accumulate_grad_batches
             framework.can_skip = getattr(trainer.precision_plugin, "scaler", None) is None
+        saving = [each for each in trainer.checkpoint_callbacks if hasattr(each, "best_k_models")]
+        self._checkpoints = {each: _BestCheckpoints(each) for each in saving}
+        framework.named = {
+            "metrics": _Metrics(trainer),
+            **{each.state_key: each for each in trainer.early_stopping_callbacks},
+            **{each.state_key: state for each, state in self._checkpoints.items()},
+        }
         self._script.expect_new_training(framework)
 
     def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, number: int) -> None:
@@ -142,8 +206,11 @@ class _StepCallback(callbacks.EvaluationRecorder):
         if training is None:
             return
         self.gossip = training.gossip
-        for each in trainer.early_stopping_callbacks if training.is_replaying else ():
-            each.wait_count = 0  # the model does not change while steps are repeated
+        if self._script.is_catching_up:
+            self._pause = self._pause or _pause_evaluations(trainer)
+        elif self._pause is not None:
+            self._pause.close()
+            self._pause = None
         trainer.should_stop |= training.is_over
         is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
         if 0 < trainer.max_steps <= trainer.global_step or (
@@ -154,3 +221,10 @@ class _StepCallback(callbacks.EvaluationRecorder):
     def on_train_end(self, trainer: Any, module: Any) -> None:
         if not callbacks.averages_weights(trainer):  # else the model is their result by now
             self._script.expect_new_training(FrameworkInfo())
+        for callback, state in self._checkpoints.items():
+            path = callback.best_model_path
+            if path and path == state.best_of_peer and not Path(path).exists():
+                callback.best_model_path = str(Path(path).with_name("last-step.ckpt"))
+                trainer.save_checkpoint(callback.best_model_path)
+                if callback.monitor and isinstance(self.gossip, AttachedGossip):
+                    self.gossip.warn(BEST_ELSEWHERE.format(worker=here().me, path=path))

@@ -11,12 +11,15 @@ from typing import Any
 from weakref import proxy
 
 import torch
-from transformers.trainer_utils import get_last_checkpoint
+from transformers.trainer_callback import ExportableState
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
 
 from decent.files.worker_log import say
 from decent.integrations import transformers as callbacks
 from decent.integrations.attached.trainer_evaluation import TrainerEvaluations
 from decent.runtime.attached.choice import FrameworkInfo
+from decent.runtime.attached.gossip import AttachedGossip
+from decent.runtime.attached.handover import BEST_ELSEWHERE
 from decent.runtime.attached.hooks import override_unless_main
 from decent.runtime.attached.main_process import has_main_died, is_main
 from decent.runtime.attached.script import ScriptObserver
@@ -87,6 +90,38 @@ def _save_model(
     return result
 
 
+class _History:
+    """The Trainer's log and best metric. Its best checkpoint counts only if it is in `folder`."""
+
+    def __init__(self, state: Any, folder: str) -> None:
+        self._state = state
+        self._folder = folder
+
+    def state_dict(self) -> dict[str, Any]:
+        kept: dict[str, Any] = callbacks.SavedTrainerState(self._state).state_dict()["state"]
+        return kept
+
+    def load_state_dict(self, values: dict[str, Any]) -> None:
+        name = Path(str(values["best_model_checkpoint"])).name
+        best = Path(self._folder, name)
+        is_here = name.startswith(PREFIX_CHECKPOINT_DIR) and best.is_dir()
+        vars(self._state).update(values, best_model_checkpoint=str(best) if is_here else None)
+
+
+class _CallbackState:
+    """The attributes that a `callback` exports, such as the count of early stopping."""
+
+    def __init__(self, callback: Any) -> None:
+        self._callback = callback
+
+    def state_dict(self) -> dict[str, Any]:
+        return dict(self._callback.state().get("attributes", {}))
+
+    def load_state_dict(self, attributes: dict[str, Any]) -> None:
+        for name, value in attributes.items():
+            setattr(self._callback, name, value)
+
+
 class _StepCallback(callbacks.EvaluationRecorder):
     """A Trainer callback that tracks the training, and skips other workers' batches."""
 
@@ -105,7 +140,11 @@ class _StepCallback(callbacks.EvaluationRecorder):
             accumulated=args.gradient_accumulation_steps,
             can_skip=self._trainer.accelerator.scaler is None,  # which needs gradients
             kept={"trainer": callbacks.SavedTrainerState(state)},
+            named={"trainer": _History(state, args.output_dir)},
         )
+        present = self._trainer.callback_handler.callbacks
+        for place, each in enumerate(e for e in present if isinstance(e, ExportableState)):
+            framework.named[f"{type(each).__name__} {place}"] = _CallbackState(each)
         self._script.expect_new_training(framework)
 
     def get_batches(self, original: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
@@ -152,8 +191,7 @@ class _StepCallback(callbacks.EvaluationRecorder):
         self._leave_out_repeated_work(control)
 
     def _leave_out_repeated_work(self, control: Any) -> None:
-        training = self._script.current_training
-        if training is not None and training.is_replaying:
+        if self._script.is_catching_up:
             control.should_log = False
             control.should_evaluate = False
             control.should_save = False
@@ -171,6 +209,10 @@ class _StepCallback(callbacks.EvaluationRecorder):
             if last and not is_main():
                 saved = json.loads(Path(last, "trainer_state.json").read_text("utf-8"))
                 state.best_model_checkpoint = saved["best_model_checkpoint"]
+            step = getattr(state, "best_global_step", None)
+            if step and not state.best_model_checkpoint and isinstance(self.gossip, AttachedGossip):
+                path = Path(args.output_dir, f"{PREFIX_CHECKPOINT_DIR}-{step}")
+                self.gossip.warn(BEST_ELSEWHERE.format(worker=here().me, path=path))
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._script.expect_new_training(FrameworkInfo())

@@ -39,7 +39,7 @@ SAME_BATCH = (
 )
 OTHER_RATE = (
     "the script has set different learning rates at the workers, perhaps from their own training "
-    "losses. All use that of the first worker"
+    "losses. All use that of the worker that has trained longest"
 )
 ENDED_EARLY = (
     "the script of worker {worker} has ended after {step} steps, perhaps because it stops early by "
@@ -61,7 +61,7 @@ class StepAgreement:
     def __init__(self, me: int, data: int = 0) -> None:
         self.latest: StepFacts | None = None
         self.rate_factor = 1.0
-        """turns this worker's learning rate into that of the first worker"""
+        """turns this worker's learning rate into that of the eldest worker"""
         self.diverged = set[int]()
         """the positions in `StepFacts.numbers` that have differed"""
         self._me = me
@@ -88,15 +88,18 @@ class StepAgreement:
             del self._own[oldest]
             self._widest.pop(oldest, None)
 
-    def compare(self, peers: Mapping[int, PeerProgress], is_whole: bool, ahead: int) -> list[str]:
+    def compare(
+        self, peers: Mapping[int, PeerProgress], is_whole: bool, ahead: int, since: int = 0
+    ) -> list[str]:
         """Return the differences in steps that both this worker and a peer have made by now.
 
-        Loaders choose their samples so many steps `ahead`.
+        Loaders choose their samples so many steps `ahead`. See `Tenure` for `since`.
         """
         found = []
-        first = min([self._me, *(worker for worker, each in peers.items() if each.trains)])
+        first = eldest(self._me, since, {k: each for k, each in peers.items() if each.trains})
         for worker, (_, part, _) in peers.items():
-            if self.latest and 0 < part.last_step < self.latest.step and worker > first:
+            has_stopped = self.latest and 0 < part.last_step < self.latest.step
+            if has_stopped and worker != eldest(self._me, since, peers):
                 found.append(ENDED_EARLY.format(worker=worker, step=part.last_step))
             waiting = self._waiting[worker]
             if part.is_whole != is_whole:
@@ -156,9 +159,14 @@ def check_jobs(me: int, own: Job, others: Mapping[int, Job]) -> None:
                 )
 
 
-def has_first_worker_ended(me: int, step: int, peers: Mapping[int, PeerProgress]) -> bool:
-    """Return whether the script of the run's first worker has ended its training before `step`."""
-    first = peers.get(min([me, *peers]))
+def eldest(me: int, since: int, peers: Mapping[int, PeerProgress]) -> int:
+    """Return the worker that has kept up with the run longest; of several, the lowest number."""
+    return min([(since, me), *((each.part.tenure.since, k) for k, each in peers.items())])[1]
+
+
+def has_eldest_ended(me: int, since: int, step: int, peers: Mapping[int, PeerProgress]) -> bool:
+    """Return whether the script of the `eldest` worker has ended its training before `step`."""
+    first = peers.get(eldest(me, since, peers))
     return first is not None and first.part.stage is PartStage.ENDED and first.step < step
 
 

@@ -45,6 +45,8 @@ class FrameworkInfo:
     """whether it can leave all of them out, and can stop the training"""
     kept: dict[str, Any] = field(default_factory=dict)
     """objects for decent's checkpoints"""
+    named: dict[str, Any] = field(default_factory=dict)
+    """objects whose states a worker takes over when it catches up (see `handover`)"""
 
 
 class SplitMode(Enum):

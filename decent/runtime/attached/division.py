@@ -6,7 +6,7 @@ import dataclasses
 import math
 import time
 from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence, Sized
+from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any
@@ -19,6 +19,7 @@ from decent.learning.fingerprint import fingerprint, fingerprint_of_attributes, 
 from decent.runtime.attached import agreement, choice, limits
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode, StepSplit
 from decent.runtime.attached.gossip import KEPT, AttachedGossip
+from decent.runtime.attached.handover import State
 from decent.runtime.attached.loaders import LoaderTracker, LoaderUsage
 from decent.runtime.attached.losses.tracker import UNSEEN
 from decent.runtime.attached.main_process import first_local_worker
@@ -46,16 +47,18 @@ STALLED = (
 
 @dataclass
 class SavedTrainingState:
-    """The learning rates, and the reason for undivided batches, as stored in a checkpoint."""
+    """The script's state, and the reason for undivided batches, as stored in a checkpoint."""
 
     rates: list[float] = field(default_factory=list)
     whole_because: str = ""
+    state: State | None = None
+    """None in checkpoints before format 9, which have only the `rates`"""
 
     def state_dict(self) -> dict[str, Any]:
-        return dict(vars(self))
+        return vars(self) | {"state": self.state.encode() if self.state else b"-"}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
+        vars(self).update(state, state=State.decode(state.get("state", b"")))
 
 
 class StepDivision:
@@ -76,6 +79,7 @@ class StepDivision:
         self.agreement = agreement.StepAgreement(gossip.world.me)
         self.stored = SavedTrainingState()
         self.restore = Restore()
+        self.after_exchange: Callable[[], None] = lambda: None
         self.coverage = Coverage(gossip.world.me)
         self._waited_for_s = defaultdict[int, float](float)
         self._awaited_step = -1
@@ -432,7 +436,9 @@ class StepDivision:
         gossip.send_progress(own, samples if own.is_whole else math.ceil(own.share * samples))
         if self.is_divided:
             agreement.check_jobs(self._world.me, self._job, gossip.jobs_to_match())
-        for text in self.agreement.compare(peers, own.is_whole, self._chooser.ahead):
+        self.after_exchange()
+        ahead = self._chooser.ahead
+        for text in self.agreement.compare(peers, own.is_whole, ahead, own.tenure.since):
             self._say_once(text)
         if self._data_digest and gossip.peers_with_other_data():
             self._say_once(agreement.OTHER_DATA)

@@ -16,12 +16,10 @@ from contextlib import contextmanager, suppress
 from statistics import fmean
 from typing import Any
 
-import msgspec
-import safetensors.torch
-from safetensors import SafetensorError
 from torch import Tensor
 
 from decent.model.memory import digest_tensors, has_storage
+from decent.runtime.attached.handover import decode, encode
 from decent.runtime.attached.random_numbers import GENERATORS
 from decent.runtime.training_process.first_batch import batch_digest
 from decent.runtime.training_process.session import PeerSession
@@ -32,8 +30,6 @@ Batch = Mapping[str, Any]
 Compute = Callable[[Batch], Any]
 """returns tensors and plain values, in tuples and lists"""
 ANNOUNCEMENT = b"\0"
-TENSOR, TUPLE = 1, 2
-"""extension types of MessagePack"""
 
 
 class DividedEvaluation:
@@ -85,8 +81,8 @@ class DividedEvaluation:
         if name not in self._results:
             self._exchange()
         if name in self._results:
-            with suppress(msgspec.DecodeError, SafetensorError, KeyError):  # a peer's is malformed
-                result = self._decode(self._results[name])
+            with suppress(ValueError):  # a peer's is malformed
+                result = decode(self._results[name], self._device)
                 self.saved_s += fmean(self._own_s)
                 return result
         return compute(batch)
@@ -99,7 +95,7 @@ class DividedEvaluation:
         start_s = time.perf_counter()
         result = compute(batch)
         try:
-            content = _encode(result)
+            content = encode(result)
         except TypeError:
             return False
         self._own_bytes += len(content) + memos.OVERHEAD
@@ -125,28 +121,6 @@ class DividedEvaluation:
     def _name(self, position: int, batch: Batch) -> int:
         text = f"{self._prefix} {position} {batch_digest(batch, at_most=2**62)}"
         return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest())
-
-    def _decode(self, content: bytes | memoryview) -> Any:
-        def decode_extension(kind: int, data: memoryview) -> Any:
-            if kind == TUPLE:
-                return tuple(self._decode(data))
-            return safetensors.torch.load(bytes(data))["values"].to(self._device)
-
-        return msgspec.msgpack.decode(content, ext_hook=decode_extension)
-
-
-def _encode(value: Any) -> bytes:
-    """Return `value` as MessagePack. Raises TypeError if that would not restore it."""
-    if isinstance(value, Tensor):
-        data = safetensors.torch.save({"values": value.detach().cpu().contiguous()})
-        value = msgspec.msgpack.Ext(TENSOR, data)
-    elif type(value) is tuple:
-        value = msgspec.msgpack.Ext(TUPLE, _encode([*value]))
-    elif type(value) is list:
-        value = [msgspec.Raw(_encode(each)) for each in value]
-    elif not isinstance(value, str | int | float | None):
-        raise TypeError(f"cannot share a {type(value).__name__}")
-    return msgspec.msgpack.encode(value)
 
 
 def _has_only_tensors(batch: object) -> bool:

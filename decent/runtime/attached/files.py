@@ -3,7 +3,8 @@
 A plain script does not ask whether it is the main process. So the other workers translate each path
 where it leaves Python, for the system, a compiled library or a command: they write to a *hidden*
 folder of their own, and read from there first (`decent.files.hidden`). The main process does that
-too while it repeats the steps before a checkpoint.
+too while it catches up. Of the files that it has written then, it gets those back that it asks for
+later, unless they are logs or exist already.
 
 A compiled library that is not listed here writes to the real path. For its sake, a worker that
 makes a folder waits until the main process has made the real one.
@@ -26,7 +27,7 @@ from tempfile import gettempdir
 from types import ModuleType
 from typing import Any
 
-from decent.files.hidden import Overlay, reveal
+from decent.files.hidden import Overlay, files_below, reveal
 from decent.runtime.shared.imports import after_import
 from decent.system import WINDOWS
 from decent.system.shell import quote
@@ -82,6 +83,8 @@ LARGE_DATABASE = 2**26
 PATIENCE_S = 10.0
 """to wait for a folder of the main process. It halves whenever it runs out."""
 POLL_S = 0.01
+CLOCK_TICK_NS = 5_000_000
+"""by which the time of a file may be early"""
 
 Call = Callable[..., Any]
 _is_translated = ContextVar("is_translated", default=False)  # within a replaced function
@@ -111,6 +114,9 @@ class OwnFiles:
         self._is_main = False
         self._is_on = False
         self._real_folders: set[str] = set()  # that the main process has made in repeated steps
+        self._logs: set[str] = set()  # hidden files to which it has appended
+        self._missing: dict[str, Path] = {}  # real path → the hidden file that could be there
+        self._revealed: dict[Path, int] = {}  # those that are there now, and their times
 
     def begin(self, run: Path, hidden: Path, is_main: bool) -> None:
         """Start redirecting writes to the folder `hidden`; in the main process, only on request."""
@@ -120,12 +126,54 @@ class OwnFiles:
         after_import(FUNCTIONS, self._replace_functions)
         self._is_on = not is_main
 
-    def hide_writes(self, is_replaying: bool) -> None:
-        """Redirect the main process's file writes while it replays steps before a checkpoint."""
+    def hide_writes(self, is_hidden: bool) -> None:
+        """Redirect the main process's file writes while it catches up."""
         if self._is_main:
-            self._is_on = is_replaying
-            if not is_replaying:
+            self._is_on = is_hidden
+            if not is_hidden:
                 self._real_folders.clear()  # they get real files now
+
+    def keep_missing(self) -> None:
+        """Delete the files that were hidden, but for those that the script may miss later."""
+        if not self._is_main:
+            return
+        self._missing = {}
+        missing = {}
+        for own, real in files_below(Path(self._overlay.root)):
+            if str(own) in self._logs or os.path.lexists(real):
+                own.unlink()
+            else:
+                missing[str(real)] = own
+        self._overlay.forget_removed()
+        self._missing = missing
+
+    def _reveal_missing(self, path: Any) -> None:
+        if isinstance(path, str | os.PathLike):
+            real = os.path.abspath(path)
+            own = self._missing.pop(real, None)
+            if own is not None and own.exists() and not os.path.lexists(real):
+                os.makedirs(os.path.dirname(real), exist_ok=True)
+                shutil.move(own, real)
+                self._revealed[Path(real)] = os.stat(real).st_mtime_ns
+
+    def reveal_since(self, time_ns: int) -> None:
+        """Stop hiding, and put in place the files that the script wrote after its last step."""
+        if self._is_main:
+            self._is_on = False
+            root = Path(self._overlay.root)
+            for own, real in files_below(root):
+                if str(own) not in self._logs and own.stat().st_mtime_ns > time_ns - CLOCK_TICK_NS:
+                    real.parent.mkdir(parents=True, exist_ok=True)
+                    shutil.move(own, real)
+            self.keep_missing()
+
+    def unchanged_since_catching_up(self) -> str:
+        """Put the missing files without a number in place. Name all that still date from then."""
+        for real in [*self._missing]:
+            if not re.search(r"\d", os.path.relpath(real)):
+                self._reveal_missing(real)
+        times = self._revealed.items()
+        return ", ".join(e.name for e, ns in times if e.exists() and e.stat().st_mtime_ns == ns)
 
     def end(self, me: int | None) -> None:
         """Stop redirecting. The supervisor deletes the redirected files.
@@ -154,6 +202,9 @@ class OwnFiles:
 
         @wraps(original, updated=())
         def replaced(*arguments: Any, **options: Any) -> Any:
+            if self._missing and not self._is_on:
+                given = arguments[position : position + 1] or [options.get(parameters[-1])]
+                self._reveal_missing(given[0])
             if not self._is_on or _is_translated.get():
                 return original(*arguments, **options)
             for each in parameters[len(arguments) :]:
@@ -192,7 +243,10 @@ class OwnFiles:
         if {*"wax+"}.isdisjoint(mode or "r"):
             return self._read(call, path, mode, *more, **options)
         keeps = "r" in mode or ("a" in mode and not self._overlay.is_new(path))
-        return call(self._overlay.for_writing(path, keeps), mode, *more, **options)
+        own = self._overlay.for_writing(path, keeps)
+        if "a" in mode and self._is_main and own is not path:
+            self._logs.add(own)
+        return call(own, mode, *more, **options)
 
     def _open_descriptor(
         self, call: Call, path: Any, flags: int, mode: int = 0o777, **options: Any

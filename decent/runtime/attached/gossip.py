@@ -21,6 +21,8 @@ from decent.worker.wire.messages import Job, Part, PartStage, Slices
 
 KEPT = "attached"
 """the name under which checkpoints have what a `ScriptTraining` keeps"""
+COPYING = 0.1
+"""the share of the time in which a worker that skips steps may copy its model"""
 FIRST_PARTS_S = 3.0
 """The next heartbeat brings a peer's part, unless its script has a `Gossip` of its own."""
 
@@ -110,15 +112,20 @@ class AttachedGossip(Gossip):
         self.step(loss=loss)
         self._state.rates.set_factor(lr_factor * self._state.group.lr_factor)
 
-    def advance_without_training(self, step: int) -> None:
-        """Advance to `step` and take the peers' updates, without training at this worker."""
+    def advance_without_training(self, step: int, takes_updates: bool = True) -> None:
+        """Advance to `step` without training, and now and then take the peers' updates."""
         self._state.has_stepped = True
         self._state.progress.begin(step, self._state.progress.own_steps)
-        if time.perf_counter() > self._idle_s + REPORT_S:
-            self._idle_s = time.perf_counter()
-            self._session.sync()
+        if (start_s := time.perf_counter()) > self._idle_s + REPORT_S:
+            if takes_updates:
+                self._session.sync()
+            self._idle_s = start_s + (time.perf_counter() - start_s) / COPYING
             self.poll_while_waiting()
             self._control.leave_if_asked()
+
+    def take_updates(self) -> None:
+        """Add the peers' changes to the model."""
+        self._session.sync()
 
     def poll_while_waiting(self) -> None:
         """Report the status, and handle checkpoints and stop requests, while this worker waits."""
@@ -216,6 +223,10 @@ class AttachedGossip(Gossip):
         """Show at which step the present pass over the data ends; 0 if that is not known."""
         self._reporter.status["epoch_end"] = step
 
+    def show_catching_up(self, text: str) -> None:
+        """Show how far this worker has caught up; an empty text if it has arrived."""
+        self._reporter.status["catching_up"] = text
+
     def show_speedup(self, times_s: tuple[float, float] | None, lost: dict[str, float]) -> None:
         """Show the training's time and the time alone, and the shares of it that were `lost`.
 
@@ -233,3 +244,5 @@ class AttachedGossip(Gossip):
     def warn(self, text: str) -> None:
         """Add a warning to the summary."""
         self._state.result.add_notice(text)
+        if self.has_ended:
+            self._reporter.write_result()

@@ -97,18 +97,27 @@ def _observe_optimizers(script: ScriptObserver) -> None:
             script.on_skipped_step(optimizer)
         return result
 
+    def update(original: Any, scaler: Any, new_scale: Any = None) -> None:
+        keeps_scale = new_scale is None and script.repeats_quickly  # zeros would never overflow
+        original(scaler, scaler.get_scale() if keeps_scale else new_scale)
+
     def watch(original: Any, scheduler: Any, metrics: Any, *more: Any, **options: Any) -> Any:
+        if script.is_catching_up:
+            return None
         return original(scheduler, script.mean_over_workers(float(metrics)), *more, **options)
 
     wrap_attribute(Optimizer, "__init__", create)
     wrap_attribute(ReduceLROnPlateau, "step", watch)
     wrap_attribute(GradScaler, "step", scaled_step)
+    wrap_attribute(GradScaler, "update", update)
 
 
 def _observe_losses(script: ScriptObserver) -> None:
     def backward(
         original: Any, tensors: Any, grad_tensors: Any = None, *more: Any, **options: Any
     ) -> None:
+        if script.skip_backward():
+            return
         # Later calls with gradients of their own continue the backward pass of a loss.
         is_first = script.is_observed and script.backward_calls_on_batch == 0
         loss = _as_one_loss(tensors, grad_tensors) if grad_tensors is None or is_first else None
@@ -139,6 +148,8 @@ def _observe_losses(script: ScriptObserver) -> None:
         return original(scaler, outputs)
 
     def clip(original: Any, parameters: Any, max_norm: float, *more: Any, **options: Any) -> Any:
+        if script.repeats_quickly:  # all gradients are zero
+            return torch.zeros(())
         limit = script.norm_factor() * float(max_norm)
         return original(parameters, limit, *more, **options) / script.norm_factor(for_limit=False)
 

@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 from decent.errors import describe_exception
-from decent.files.records import PartLimits
+from decent.files.records import PartLimits, Status
 from decent.files.worker_log import say
 from decent.runtime.shared.processes import FAILED
 from decent.runtime.world import World
@@ -64,10 +64,18 @@ def after_error(error: BaseException, size: int, whole: int, borne: Collection[i
     return {"whole_because": because}
 
 
+def after_error_in_repeat(size: int, whole: int, present: PartLimits) -> PartLimits:
+    """Return the limits after an error in a step that was cut short (see `repeats`)."""
+    may_need_pairs = size == 1 and whole % 2 == 0 and whole > 2 and "multiple" not in present
+    return {"multiple": 2} if may_need_pairs else {"repeats_fully": True}
+
+
 def describe(limits: PartLimits, size: int) -> str:
     """Explain why a worker starts again with these `limits`, after a step on `size` samples."""
     if "whole_because" in limits:
         return f"{limits['whole_because']}, so it starts again with whole ones"
+    if "repeats_fully" in limits:
+        return "the script fails while it catches up, so it starts again and computes each step"
     if "multiple" in limits:
         parts = f"multiples of {limits['multiple']}"
         return f"the script fails on {size} samples, so it starts again with {parts}"
@@ -76,8 +84,14 @@ def describe(limits: PartLimits, size: int) -> str:
 
 def restart(world: World, limits: PartLimits, why: str) -> NoReturn:
     """End this process, and ask the launcher to start it again with these `limits`."""
+    fail(world, why, {"limits": limits})
+
+
+def fail(world: World, why: str, status: Status | None = None) -> NoReturn:
+    """End this process with an error, which its script cannot catch."""
     say(f"worker {world.me}: {why}")
-    world.report({"error": ("", why), "limits": limits})
+    world.report({"error": ("", why), **(status or {})})
+    sys.stdout.flush()
     sys.stderr.flush()
     os._exit(FAILED)
 

@@ -3,6 +3,8 @@
 A pass over a loader *trains* once an optimizer has stepped after one of its batches. Until then its
 batches are whole. A later pass trains from its start, if the model is in a mode in which an earlier
 one began that trained, or if a framework says so. All other passes stay whole.
+
+While a worker catches up, its script gets copies of one batch, and only the sampler goes on.
 """
 
 from __future__ import annotations
@@ -10,7 +12,8 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sized
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from copy import deepcopy
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any, NamedTuple, Protocol
@@ -48,6 +51,7 @@ MOST_SKIPPED = 4
 """After so many parts in a row without a loss, the script gets whole batches until it steps."""
 DELAY = 8
 """If a stream's batches are whole, each worker reads so many further ahead than the one before."""
+WITHOUT_PROCESSES = {"num_workers": 0, "timeout": 0}
 Start = Callable[[Any], Any]
 
 
@@ -63,6 +67,7 @@ class TrainingPosition(Protocol):
     @property
     def place(self) -> tuple[int, int]: ...
     def bounds_of_batch(self, step: int) -> BatchSlice: ...
+    def repeats(self, step: int) -> bool: ...
     def on_skipped_batches(self, count: int) -> None: ...
     def before_pass(self) -> None: ...
 
@@ -109,6 +114,8 @@ class LoaderUsage:
     """the batches before its first step"""
     prefetched: int = 0
     """the batches that its own processes load in advance"""
+    stand_in: tuple[Any, Cut] | None = None
+    """a batch on which the script has made a step while it caught up"""
 
     @property
     def prefetched_batches(self) -> int:
@@ -356,13 +363,16 @@ class LoaderPass:
         self._given = 0
         self.steps = 0
         self._loads_again = False
+        self._has_skipped = False  # batches that torch's iterator would give next
+        self._stand_in: tuple[Any, Cut] | None = None  # until the script has made a step on it
         source.prefetched = loader.num_workers * (loader.prefetch_factor or 0)
         if draws_only_at_start(self._sampler):  # the length of another may be costly, or missing
             source.batches = len(self._sampler)
-        self.inner = self._begin_loading()
+        needs_no_processes = self._may_skip and source.stand_in and not loader.persistent_workers
+        self.inner = self._begin_loading(WITHOUT_PROCESSES if needs_no_processes else {})
 
-    def _begin_loading(self) -> Any:
-        """Create torch's DataLoader iterator, patched to load only this worker's samples."""
+    def _begin_loading(self, settings: dict[str, Any]) -> Any:
+        """Create torch's iterator with other `settings`, to load only this worker's samples."""
         loader = self.loader
         self._proxy.indices = self._indices
         self._proxy.sampler = self._sampler
@@ -375,6 +385,7 @@ class LoaderPass:
             self._proxy.set_part(self._batch_slice(0))
         elif me and may_train and torch.is_grad_enabled():
             stand_ins["worker_init_fn"] = SeedLoaderProcess(me, loader.worker_init_fn)
+        stand_ins |= {name: each for name, each in settings.items() if name in vars(loader)}
         own = {name: vars(loader)[name] for name in stand_ins}
         vars(loader).update(stand_ins)
         numbers = self._common_random_state() if self._is_stream else nullcontext()
@@ -402,6 +413,7 @@ class LoaderPass:
         source.first_step = source.first_step or self.unused
         self.steps += 1
         source.latest = self.cut
+        source.stand_in = source.stand_in or self._stand_in
         if source.latest.whole == source.size:
             source.borne.add(source.latest.size)
         if not self.trains and steps is not None:
@@ -492,22 +504,48 @@ class LoaderPass:
         steps = self._loaders.steps
         if steps is None or not self.trains:
             return self._loaders.undivided_slice(self.key)
-        per_step = self.source.per_step or self.source.first_step
-        bounds = steps.bounds_of_batch(max(steps.step, self.began_at + number // per_step))
+        bounds = steps.bounds_of_batch(self._step_of_batch(number))
         if number != self._other_size_at:
             return bounds
         return bounds.shrunk(self.source.size) if self._loaders.fitting else WHOLE
 
+    def _step_of_batch(self, number: int) -> int:
+        per_step = self.source.per_step or self.source.first_step
+        return max(self._loaders.step, self.began_at + number // per_step)
+
+    @property
+    def _may_skip(self) -> bool:
+        """True if the next batch is for a step that has no effect, and need not be loaded."""
+        steps = self._loaders.steps
+        if steps is None or not self.trains or self._has_state or self._is_stream:
+            return False
+        is_plain = isinstance(self.loader, DataLoader)
+        return is_plain and steps.repeats(self._step_of_batch(self._given))
+
+    def _skip_batch(self, batch: Any, cut: Cut) -> Any:
+        """Advance the sampler, and return a copy of `batch`, which the script may change."""
+        if not self._loading:
+            next(self._sample_batches())
+        self._loading.popleft()
+        self._cuts[self._given] = cut
+        self._has_skipped = True
+        return deepcopy(batch)
+
     def _next_sampled_batch(self) -> Any:
-        if self._loads_again and self._batch_slice(self._given).share < 1:
+        may_skip = self._may_skip
+        if may_skip and self.source.stand_in:
+            return self._skip_batch(*self.source.stand_in)
+        if self._has_skipped or (self._loads_again and self._batch_slice(self._given).share < 1):
             self.inner = None  # which ends its processes
-            with self._loaders.numbers.in_common():
-                generator = self.loader.generator or torch.default_generator
-                state = generator.get_state()  # alone, it gives a seed only once
-                self.inner = self._begin_loading()
-                generator.set_state(state)
-        self._loads_again = False
+            with self._loaders.numbers.in_common():  # alone, the generator gives a seed only once
+                generator = (self.loader.generator or torch.default_generator).clone_state()
+            self.inner = self._begin_loading({"generator": generator})
+        self._loads_again = self._has_skipped = False
         batch = next(self.inner)
+        cut = self._cuts.get(self._given, Cut())
+        if may_skip and (cut.whole == 1 or cut.bounds == self._batch_slice(self._given)):
+            with suppress(TypeError, RuntimeError):  # it cannot be copied
+                self._stand_in = deepcopy(batch), cut
         self._loading.popleft()
         while len(self._loading) > self.source.prefetched:  # a restored loader has left them out
             self._loading.popleft()

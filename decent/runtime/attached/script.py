@@ -50,6 +50,10 @@ from decent.worker.parts.speedup import Gain
 
 PERSISTENT = 20
 """steps after which a further optimizer counts as part of the training"""
+SAVED_MEANWHILE = (
+    "the script of worker {worker} saved {names} only while it caught up, with the model of that "
+    "time. If the best model is an earlier one, it is on the machines that trained before"
+)
 
 
 class ScriptObserver:
@@ -77,9 +81,11 @@ class ScriptObserver:
         self.saved_in_evaluations_s = 0.0
         """by dividing those of the latest training"""
         self._still_connected: ScriptTraining | None = None  # after its merge
+        self._are_writes_hidden = False
+        self._stepped_ns = 0  # the time of the latest step
         self._logs = None
         if world.folder is not None and is_main():
-            self._logs = ResumedLogs(RunFolder(world.folder).worker(world.me))
+            self._logs = ResumedLogs(world.folder, RunFolder(world.folder).worker(world.me))
         self._merged_values: Snapshot | None = None  # of the latest training
         self._gain: Gain | None = None  # likewise
         self._start_s: float | None = None  # see `SpeedupEstimate`
@@ -214,22 +220,53 @@ class ScriptObserver:
         self.loaders.steps = self.training
         self._merged_values = None
         world.report({"changed_after_merge": 0.0})
-        if self._logs is not None:
-            self._logs.on_step(self.training.is_replaying)
-        self._hide_repeated_writes(self.training.is_replaying)
+        if self._logs is not None and is_first:
+            self._logs.on_first_step(self.training.is_catching_up)
+        self._hide_writes(self.training.is_catching_up)
         atexit.register(self.on_exit)  # which so runs before `Gossip.close`
         util.Finalize(None, self.on_exit, exitpriority=0)  # if multiprocessing has started this
 
-    def _hide_repeated_writes(self, is_replaying: bool) -> None:
-        self.files.hide_writes(is_replaying)
-        if self._logs is not None:
-            self._logs.on_step(is_replaying)
+    def _hide_writes(self, is_hidden: bool) -> None:
+        """Keep the main process's files as they are, or let the script write to them again."""
+        if self._logs is None or is_hidden == self._are_writes_hidden:
+            return
+        self._are_writes_hidden = is_hidden
+        if is_hidden:
+            self._logs.mute()
+            self.files.hide_writes(True)
+        else:
+            self.files.hide_writes(False)
+            self._logs.unmute()
+            self.files.keep_missing()
+
+    @property
+    def is_catching_up(self) -> bool:
+        """True while the script passes through steps that the run has made without it."""
+        training = self.current_training
+        return training is not None and training.is_catching_up and not training.is_over
+
+    @property
+    def repeats_quickly(self) -> bool:
+        """True if these steps are not really computed (see `repeats`)."""
+        training = self.current_training
+        return training is not None and training.repeated.is_quick and os.getpid() == self._pid
+
+    def skip_backward(self) -> bool:
+        """Take the place of a backward pass if it has no effect, and return whether that is so."""
+        if self.training is None or not self.repeats_quickly:
+            return False
+        self.loaders.backward_calls += 1
+        self._unscaled = None
+        if not self.framework.can_skip:
+            self.training.repeated.give_gradients()
+        return True
 
     def _release_training(self) -> None:
         """Drop all references to the model and the optimizers of a training that has merged."""
         if self.training is not None:
             self._merged_values = self.training.merged_values
             self._gain = self.training.gain
+            self.training.repeated.end()
         self.training = None
         self.loaders.steps = None
         self.loaders.forget_training_loaders()
@@ -279,8 +316,10 @@ class ScriptObserver:
             self._stepped = [optimizer]
             loss = None if self.has_privacy else self.loss
             self.loss = None
+            self._stepped_ns = time.time_ns()
             training.after_step(loss)
-            self._hide_repeated_writes(training.is_replaying)
+            is_stopped = training.is_over and self.framework.can_skip
+            self._hide_writes(training.is_catching_up and not is_stopped)
 
     def _count_own_step(self) -> None:
         """Count a step that the script has made without an optimizer of torch."""
@@ -460,7 +499,7 @@ class ScriptObserver:
                 self.training.merge(stays_connected)
             if stays_connected:
                 self._still_connected = self.training
-            self._hide_repeated_writes(False)
+            self._hide_writes(False)
             if not self.training.is_over:
                 self._release_training()
 
@@ -532,6 +571,11 @@ class ScriptObserver:
         world = here()
         training = self.training
         passes = self.loaders.in_use
+        size, whole, *_ = passes[-1].cut if passes else (0, 0)
+        if self.repeats_quickly and len(world.phases) == 1:
+            traceback.print_exception(error)
+            cheaper = limits.after_error_in_repeat(size, whole, world.limits)
+            return cheaper, limits.describe(cheaper, size)
         if training is None:  # only the first training can be resumed
             can_restart = not world.phases
         else:
@@ -539,7 +583,6 @@ class ScriptObserver:
             can_restart &= training.split_mode is not SplitMode.NOTHING
         if not (can_restart and passes and world.n > 1 and self.is_observed):
             return None
-        size, whole, *_ = passes[-1].cut
         source = passes[-1].source
         found = None
         if limits.is_out_of_memory(error):
@@ -554,7 +597,7 @@ class ScriptObserver:
             found = limits.after_error(error, size, source.size, borne)
         if found is None or found.items() <= world.limits.items():
             return None
-        if training is not None and not training.is_replaying:
+        if training is not None and not training.is_catching_up:
             with self._in_decent_code(), suppress(DecentError, RuntimeError):
                 training.gossip.take_checkpoint()
         return found, limits.describe(found, size)
@@ -573,6 +616,10 @@ class ScriptObserver:
                 self.training.merge_without_loading(self._kinds)
         self.compare_with_merged()
         self._report_gain()
+        if self._are_writes_hidden:  # the run has ended first
+            self.files.reveal_since(self._stepped_ns)
+        if (names := self.files.unchanged_since_catching_up()) and self.training is not None:
+            self.training.gossip.warn(SAVED_MEANWHILE.format(worker=here().me, names=names))
         self.files.end(here().me if here().asked_for_rank else None)
 
     def _report_gain(self) -> None:

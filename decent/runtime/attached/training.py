@@ -1,7 +1,7 @@
 """One training of a script that has no `Gossip`: its steps, this worker's part, and the merge.
 
-A worker cannot skip steps of the script's loop. So if it resumes from a checkpoint, or is far
-behind, it *hurries*: the script gets the smallest batches, and its optimizers do nothing.
+A worker cannot leave out steps of the script's loop. In a step of which it has no part, the script
+gets the smallest batch, and its optimizers do nothing. `catching_up` handles a long row of these.
 """
 
 from __future__ import annotations
@@ -16,15 +16,18 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.utils.data import IterableDataset
 
 from decent.files.worker_log import say
 from decent.model.changes import Snapshot
 from decent.model.modules import unfrozen
-from decent.runtime.attached import agreement
+from decent.runtime.attached import agreement, limits
+from decent.runtime.attached.catching_up import CatchUp
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode
 from decent.runtime.attached.division import LATE_LOADER, StepDivision
 from decent.runtime.attached.evaluation import DividedEvaluation
 from decent.runtime.attached.gossip import AttachedGossip
+from decent.runtime.attached.handover import NamedStates
 from decent.runtime.attached.loaders import LoaderTracker
 from decent.runtime.attached.losses import graph
 from decent.runtime.attached.meetings import (
@@ -35,15 +38,16 @@ from decent.runtime.attached.meetings import (
 from decent.runtime.attached.model import ScriptModel
 from decent.runtime.attached.overlap import SHORTEST_S, StepOverlap
 from decent.runtime.attached.own_steps import ScriptOptimizer
+from decent.runtime.attached.repeats import RepeatedSteps
 from decent.runtime.attached.restores import RestoreDetector, Restores
 from decent.runtime.attached.step_size import GradientNorm, StepSize
 from decent.runtime.training_process.first_batch import batch_digest
 from decent.runtime.world import World
 from decent.system.resources import PageFaults, time_without_core_s
 from decent.worker.parts.chooser import DISTURBED, PartChooser, TimedStep
-from decent.worker.parts.slices import WHOLE, BatchSlice
+from decent.worker.parts.slices import NOTHING, WHOLE, BatchSlice
 from decent.worker.parts.speedup import FIRST_TRIAL_S, Gain
-from decent.worker.wire.messages import Job, Offer, StepFacts
+from decent.worker.wire.messages import NOT_YET, Job, Offer, StepFacts, Tenure
 
 SHOW_S = 0.5
 """between two estimates of the speed-up"""
@@ -58,10 +62,6 @@ SAVED_BEFORE = (
 TESTED_BEFORE = (
     "the script's last test was of one worker's model, because means over all workers had taken "
     "too much time. Test the saved model again, or test less often"
-)
-ENDED_IN_REPLAY = (
-    "the script has ended while it repeated the steps before its checkpoint, perhaps by early "
-    "stopping. It has not trained, and its files are as they were"
 )
 
 
@@ -103,8 +103,13 @@ class ScriptTraining:
         self._slice = WHOLE  # of those
         self._pass_end = 0  # the step at which the latest pass is to end, if that is known
         self._detector = RestoreDetector()
-        self._join(first_step)
+        is_late = (world.rejoins and not world.phases) or world.me >= world.n
+        self._join(first_step, is_late)
         self.division = StepDivision(self.gossip, self._chooser, model, loaders, framework)
+        states = NamedStates(self.optimizers, model.modules, framework.named)
+        self._catch_up = CatchUp(self.gossip, self._chooser, self.division, states)
+        self._catch_up.begin_if_late(is_late)
+        self.repeated = RepeatedSteps(model.learnable)
         self._step_size = StepSize(self.optimizers) if self.gossip.scales_rates else None
         self._meetings = None
         session = self.gossip.peer_session
@@ -120,20 +125,20 @@ class ScriptTraining:
         self._start_timing()
         self._numbers.enter_pass(self.step)
 
-    def _join(self, first_step: int | None) -> None:
+    def _join(self, first_step: int | None, is_late: bool) -> None:
         """Wait for the other workers, and find the step at which all begin to train."""
         world = self._world
         if world.n > 1:
             self.model.learnable[0].new_zeros(()).item()  # waits for a GPU, to time the first step
         now_s = time.perf_counter()
         first_s = now_s - (self._loaders.first_batch_s or now_s)
-        is_late = (world.rejoins and not world.phases) or world.me >= world.n
         offer = Offer(most=world.limits.get("most", 0), multiple=world.limits.get("multiple", 1))
         main = min(world.here, default=0)
         chooser = PartChooser(world.me, main, first_step or 0, first_s, offer, is_late)
         planned = self.framework.planned
         current = self._loaders.current
         job = Job(current.source.size if current else 0)
+        tenure = Tenure(since=NOT_YET) if is_late else chooser.tenure
         with _keeping_hyperparameters(self.optimizers), unfrozen(self.model.learnable):
             self.gossip = AttachedGossip(
                 self.model.outline,
@@ -141,7 +146,7 @@ class ScriptTraining:
                 world,
                 planned,
                 first_step or 0,
-                replace(chooser.report(), job=job),
+                replace(chooser.report(), job=job, tenure=tenure),
             )
         self._chooser = chooser
         self._positions = chooser.positions
@@ -165,9 +170,9 @@ class ScriptTraining:
         return self._positions.step
 
     @property
-    def is_replaying(self) -> bool:
-        """True while the script repeats the steps before decent's checkpoint."""
-        return self.step < self._resumes_at
+    def is_catching_up(self) -> bool:
+        """True while the script passes through steps that the run has made without it."""
+        return self._catch_up.is_active
 
     @property
     def skips_current_step(self) -> bool:
@@ -211,14 +216,21 @@ class ScriptTraining:
         )
 
     def bounds_of_batch(self, step: int) -> BatchSlice:
-        return self._chooser.slice_at(step) if self.split_mode is SplitMode.BATCH else WHOLE
+        if self.split_mode is not SplitMode.BATCH:
+            return WHOLE
+        if self.repeats(step):
+            return NOTHING._replace(unit=self._chooser.offer.multiple)
+        return self._chooser.slice_at(step)
+
+    def repeats(self, step: int) -> bool:
+        return self.repeated.is_quick and step < self._catch_up.goal
 
     def on_skipped_batches(self, count: int) -> None:
         if self.split_mode is SplitMode.BATCH and not self.is_merged:
             self.division.coverage.on_step(self.step, WHOLE, self._chooser.grid.items, count)
             self._positions.step += count
             self.before_step()
-            self.gossip.advance_without_training(max(self.step, self._resumes_at))
+            self._advance_without_training()
             self.division.exchange(at_once=True)
             self.on_other_optimizer_step()
 
@@ -297,8 +309,7 @@ class ScriptTraining:
         self.gradient_factor = 1.0
         self._is_saved = False
         self.division.after_step()
-        if self.step == self._resumes_at:
-            self._restore_rates()
+        self._catch_up.record()
         self._numbers.notice_use(self.step)
         if has_trained:
             self._record_step()
@@ -306,10 +317,9 @@ class ScriptTraining:
                 self._norm.on_step()
             self.gossip.count_step(self.step, loss, self._lr_factor(share or 1.0))
         else:
-            self.gossip.advance_without_training(
-                max(self.step, self._resumes_at, self._positions.lead)
-            )
+            self._advance_without_training(self._positions.lead)
         with self._timing_peer_wait():
+            self._follow_catching_up()
             if self.division.follow_peers():  # a checkpoint meanwhile adds the peers' changes
                 self._overlap.on_peer_wait()
         if self._meetings is not None:
@@ -321,6 +331,19 @@ class ScriptTraining:
         self._meet_before_constraint(has_pass_ended)
         if has_pass_ended:
             self.on_pass_end(may_wait=True)
+
+    def _advance_without_training(self, lead: int = 0) -> None:
+        step = max(self.step, self._resumes_at, lead)
+        self.gossip.advance_without_training(step, takes_updates=not self.is_catching_up)
+
+    def _follow_catching_up(self) -> None:
+        sources = self._loaders.training
+        self._catch_up.after_step(any(isinstance(e.dataset, IterableDataset) for e in sources))
+        if not self.is_catching_up:
+            self.repeated.end()
+        elif not self.repeated.is_on:
+            has_own_steps = isinstance(self.optimizers[0], ScriptOptimizer)
+            self.repeated.begin(not (has_own_steps or "repeats_fully" in self._world.limits))
 
     def _meet_before_constraint(self, has_pass_ended: bool) -> None:
         """Meet now if the script constrains its weights next, and is then likely to save them."""
@@ -335,8 +358,8 @@ class ScriptTraining:
 
     def _record_step(self) -> None:
         """Note the rates for checkpoints, and what the workers compare of this step."""
-        rates = [float(group["lr"] or 0) for group in _param_groups(self.optimizers)]
-        self.division.stored.rates = rates
+        stored = self.division.stored
+        rates = stored.rates = stored.state.rates if stored.state else []
         sources = self._loaders.training
         if self.division.is_divided:
             own = (
@@ -377,6 +400,8 @@ class ScriptTraining:
         if self.split_mode is SplitMode.BATCH:
             timed = cuts[0].share if share == 1 else 0.0  # other steps have left out batches
             share = cuts[0].share
+        if self.is_catching_up:  # such a step says nothing of the machine's pace
+            timed = 0.0
         takes_turns = self.split_mode is SplitMode.ACCUMULATION  # so sizes change in every step
         session = self.gossip.peer_session
         if session and session.waits_for_peers:
@@ -394,7 +419,7 @@ class ScriptTraining:
         if self._overlap.is_on:
             self._chooser.expect_overlap()
         self._pass_end = self._loaders.last_step_of_pass
-        self.gossip.show_epoch_end(self._pass_end)
+        self.gossip.show_epoch_end(0 if self.is_catching_up else self._pass_end)
         if now_s > self._shown_s + SHOW_S:
             self._show_speedup(now_s)
         return share, number
@@ -433,14 +458,6 @@ class ScriptTraining:
         if (undivided := times.undivided_share()) is not None:
             lost["small batches"] = undivided * (1 - sum(lost.values()))
         return lost
-
-    def _restore_rates(self) -> None:
-        """Restore the checkpoint's learning rates, which may depend on earlier evaluations."""
-        for group, rate in zip(
-            _param_groups(self.optimizers), self.division.stored.rates, strict=False
-        ):
-            if isinstance(group["lr"], float):
-                group["lr"] = rate
 
     # the other workers
 
@@ -550,9 +567,10 @@ class ScriptTraining:
 
     @property
     def _has_run_ended(self) -> bool:
-        if self.gossip.is_stopped or self._chooser.is_too_late:
+        if self.gossip.is_stopped or self._chooser.is_too_late or self._catch_up.is_too_late:
             return True
-        return agreement.has_first_worker_ended(self._world.me, self.step, self._positions.peers)
+        since = self._chooser.tenure.since
+        return agreement.has_eldest_ended(self._world.me, since, self.step, self._positions.peers)
 
     def _end_early(self) -> None:
         """Do the final model merge before the script's last step, because the run is over.
@@ -566,6 +584,8 @@ class ScriptTraining:
         if session and self._meetings and self.division.is_divided and not self.gossip.is_stopped:
             session.end_without_model(drops_rest=True)  # the others have saved their model
         self.merge()
+        self.gossip.show_catching_up("")
+        self.repeated.begin(is_quick=False)  # each further pass still has one batch
         if not (self._loaders.training or self.framework.can_skip):
             say(f"worker {self._world.me}: the rest of the script is skipped")
             raise SystemExit(0)
@@ -577,6 +597,7 @@ class ScriptTraining:
         """
         if self.is_merged:
             return
+        self._fail_if_catching_up()
         meetings = self._meetings
         if meetings is not None and meetings.has_common_model:
             if meetings.is_constrained:  # the script has it already, and has constrained it
@@ -596,8 +617,7 @@ class ScriptTraining:
         """
         if self.is_merged or self.gossip.has_ended:
             return
-        if self.is_replaying:
-            self.gossip.warn(ENDED_IN_REPLAY)
+        self._fail_if_catching_up()
         learnable = self.model.learnable
         own = [each.data for each in learnable]
         has_own_model = self._meetings is None or self._meetings.has_missed_mean
@@ -607,6 +627,7 @@ class ScriptTraining:
             self.gossip.warn(SAVED_BEFORE)
         is_changed = self._meetings is not None and not self._meetings.is_model_unchanged()
         views: dict[int, Tensor] = {}
+        on_host: dict[int, Tensor] = {}
         if self._meetings is not None and self.gossip.peer_session is not None:
             with self._timing_peer_wait():
                 self.division.exchange(at_once=True)
@@ -616,6 +637,8 @@ class ScriptTraining:
             view = views.get(id(parameter))
             if view is not None and (view.dtype, view.device) == (dtype, device):
                 parameter.data = view  # the model only follows the vector, so it needs no copy
+            elif not parameter.is_cpu and (parameter.dtype, parameter.device) == (dtype, device):
+                on_host[id(parameter)] = parameter.data.cpu()  # a second copy might not fit there
             else:
                 parameter.data = parameter.data.to(device, dtype, copy=True)
         self._merge()
@@ -623,7 +646,14 @@ class ScriptTraining:
         if self.merged_values is None and is_changed:
             self.merged_values = Snapshot(learnable, is_weak=True)
         for parameter, values in zip(learnable, own, strict=True):
+            if id(parameter) in on_host:
+                values.copy_(on_host.pop(id(parameter)))
             parameter.data = values
+
+    def _fail_if_catching_up(self) -> None:
+        """End this worker if its script ends its training too soon. The run goes on without it."""
+        if self.is_catching_up and not self.is_over:
+            limits.fail(self._world, self._catch_up.describe_early_end())
 
     def _merge(self, stays_connected: bool = False) -> None:
         self.is_merged = True

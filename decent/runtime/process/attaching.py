@@ -96,7 +96,8 @@ def attach(world: World) -> ScriptObserver | None:
     hooks.install_hooks(script)
     after_import(FRAMEWORKS, partial(_attach_to_framework, script))
     moved_classes.check_after_imports()
-    if not main_process.is_main() or world.span is not None:
+    may_catch_up = world.span is not None or world.rejoins or bool(world.here)
+    if may_catch_up or not main_process.is_main():
         hidden = RunFolder(world.folder).worker(world.me).hidden
         script.files.begin(world.folder, hidden, main_process.is_main())
     if world.me:

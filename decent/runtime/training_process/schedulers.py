@@ -68,7 +68,7 @@ class SyncedScheduler:
                 state, rates, then = self._before
                 scheduler.load_state_dict(state)
                 for group, rate in zip(groups, rates, strict=False):
-                    _set_rate(group, rate)
+                    set_rate(group, rate)
                 self._owed += advances - then
             _step_scheduler(scheduler, self._owed)
             self._owed = min(0, self._owed)
@@ -132,7 +132,7 @@ class Schedulers:
             if not by and (last is None or step < last):
                 return
             self._following = [
-                *map(SyncedScheduler, _find_schedulers(self._optimizers, self._schedulers.values()))
+                *map(SyncedScheduler, find_schedulers(self._optimizers, self._schedulers.values()))
             ]
         for each in self._following:
             each.move_to_step(step - beyond, by)
@@ -158,20 +158,21 @@ class Schedulers:
         return max(found, key=lambda each: each.steps)
 
 
-def _find_schedulers(
-    optimizers: Sequence[Optimizer], kept: Iterable[LRScheduler]
+def find_schedulers(
+    optimizers: Sequence[Optimizer], kept: Iterable[LRScheduler] = (), watching: bool = False
 ) -> list[LRScheduler]:
     """Return the LR schedulers of `optimizers` and those in `kept`, without nested ones.
 
-    An optimizer does not know its schedulers, so all objects are searched. It may be a wrapper of
-    the one that they have, with the same groups of parameters.
+    Those that watch a metric count only with `watching`. An optimizer does not know its schedulers,
+    so all objects are searched. It may be a wrapper of the one that they have, with the same groups
+    of parameters.
     """
     groups = {id(group) for optimizer in optimizers for group in optimizer.param_groups}
     found = [
         each
         for each in gc.get_objects()
         if issubclass(type(each), LRScheduler)
-        and not isinstance(each, ReduceLROnPlateau)
+        and (watching or not isinstance(each, ReduceLROnPlateau))
         and hasattr(each, "optimizer")
         and id(each.optimizer.param_groups[0]) in groups
     ]
@@ -187,7 +188,8 @@ def _step_scheduler(scheduler: LRScheduler, times: int) -> None:
                 scheduler.step()
 
 
-def _set_rate(group: dict[str, Any], rate: float) -> None:
+def set_rate(group: dict[str, Any], rate: float) -> None:
+    """Set the learning rate of a group of parameters, which may be in a tensor."""
     if isinstance(group["lr"], Tensor):
         group["lr"].fill_(rate)
     else:

@@ -16,7 +16,15 @@ from decent.worker.parts.positions import BEHIND_S, SLACK_S, PeerProgress, Posit
 from decent.worker.parts.slices import NOTHING, WHOLE, BatchSlice, Grid
 from decent.worker.parts.speedup import Speedup, Timing
 from decent.worker.parts.times import StepTimes
-from decent.worker.wire.messages import MAX_CLAIMS, Claim, Division, Offer, Part, PartStage
+from decent.worker.wire.messages import (
+    MAX_CLAIMS,
+    Claim,
+    Division,
+    Offer,
+    Part,
+    PartStage,
+    Tenure,
+)
 
 UNPLANNED = 500
 """A training of unknown length is taken to go on for its steps so far, and so many more."""
@@ -70,6 +78,7 @@ class PartChooser:
         self.grid = Grid()
         self.skips_to = step + is_late
         """the step before which this worker does not train"""
+        self.tenure = Tenure(since=step + 1 if is_late else 0)
         self.ahead = 1
         """the steps for which a loader may have chosen the samples already"""
         self.planned = 0
@@ -271,6 +280,7 @@ class PartChooser:
             version=self._version,
             divisions=tuple(self._divisions[-2:]) if self._author == self._me else (),
             last_step=step if self._stage is PartStage.ENDED else 0,
+            tenure=self.tenure,
         )
 
     def hear(self, peers: Mapping[int, PeerProgress], now_s: float) -> None:
@@ -394,8 +404,7 @@ class PartChooser:
     @property
     def is_too_late(self) -> bool:
         """True if the others have ended, and would wait long for this worker."""
-        peers = self.positions.peers.values()
-        if any(each.trains for each in peers) or not any(each.has_ended for each in peers):
+        if not self.positions.have_all_ended:
             return False
         if self.stage is PartStage.DIVIDING and self.share_at(self.positions.step):
             return False  # it is in step, and nobody else has its samples

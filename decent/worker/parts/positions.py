@@ -79,6 +79,12 @@ class Positions:
         others = [each.step for each in self.peers.values() if each.trains]
         return self.step > max(others, default=math.inf)
 
+    @property
+    def have_all_ended(self) -> bool:
+        """True if a peer has ended its training, and none trains any more."""
+        peers = self.peers.values()
+        return any(each.has_ended for each in peers) and not any(each.trains for each in peers)
+
     def laggards(self, by: int) -> list[int]:
         """Return the training peers that are more than `by` steps behind, but not far behind."""
         peers = self.peers.items()

@@ -171,6 +171,24 @@ class Restore(NamedTuple):
         return self.number % 2 == 1
 
 
+NOT_YET = 2**52
+
+
+class Tenure(NamedTuple):
+    """Whether a worker has a say, and what it needs to get one (see `attached.catching_up`).
+
+    It has kept up with the run `since` that step; `NOT_YET` while it catches up. Then it may hold
+    the state of the step `stored`. Its latest `request` asks the worker `source` for the state of
+    the step `at`, or of a later one.
+    """
+
+    since: Count = 0
+    stored: Count = 0
+    request: Count = 0
+    source: Annotated[int, msgspec.Meta(ge=-1, lt=2**32)] = -1
+    at: Count = 0
+
+
 class Slices(NamedTuple):
     """A worker has trained on the items `low` to `high` of the steps `start` to `stop`.
 
@@ -220,6 +238,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     shared: Annotated[tuple[SharedValue, ...], msgspec.Meta(max_length=MAX_CLAIMS)] = ()
     restore: Restore = Restore()
     trained: Annotated[tuple[Slices, ...], msgspec.Meta(max_length=MAX_CLAIMS)] = ()
+    tenure: Tenure = Tenure()
 
     def is_due_before(self, step: int) -> bool:
         """Return whether the worker is still catching up, but is due to train before `step`."""

@@ -1,0 +1,171 @@
+"""The states that a worker needs besides the model's parameters, if it has missed steps.
+
+They are the learning rates, the schedulers, the statistics of batch norm, and what a framework
+names, such as its early stopping. They travel as MessagePack with safetensors, never as a pickle.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+import numpy as np
+import safetensors.torch
+import torch
+from safetensors import SafetensorError
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from decent.runtime.training_process.checkpointer import Stateful
+from decent.runtime.training_process.schedulers import find_schedulers, set_rate
+
+MOST_BYTES = 1 << 26
+"""of a state, once it is decompressed"""
+TENSOR, TUPLE, UNKNOWN = 1, 2, 3
+"""extension types of MessagePack"""
+OWN = object()
+"""stands for a value that could not be sent, so the receiver keeps its own"""
+BEST_ELSEWHERE = (
+    "the best model was saved while worker {worker} was not in the run, so its script has the last "
+    "one. The best is {path} on the machines that trained then"
+)
+
+
+class State(msgspec.Struct, array_like=True):
+    """The states after the optimizer's `step`, before the script has acted on that step."""
+
+    step: int = 0
+    rates: list[float] = []
+    schedulers: dict[str, Any] = {}
+    named: dict[str, Any] = {}
+    statistics: list[Any] = []
+
+    def encode(self) -> bytes:
+        return zlib.compress(encode([*msgspec.structs.astuple(self)], is_strict=False), 1)
+
+    @classmethod
+    def decode(cls, content: bytes) -> State | None:
+        """Return the state in `content`; None if that is empty or malformed."""
+        with suppress(zlib.error, ValueError):
+            values = decode(zlib.decompressobj().decompress(content, MOST_BYTES))
+            return msgspec.convert(values, cls)
+        return None
+
+
+class NamedStates:
+    """Reads and sets the `State` of a script with these optimizers and `modules`."""
+
+    def __init__(
+        self,
+        optimizers: Sequence[Optimizer],
+        modules: Sequence[nn.Module],
+        named: Mapping[str, Stateful],
+    ) -> None:
+        self._optimizers = optimizers
+        self._named = named
+        layers = (each for module in modules for each in module.modules())
+        self._norms = [each for each in layers if getattr(each, "running_mean", None) is not None]
+        places = {id(group): place for place, group in enumerate(self._groups)}
+        found = [
+            (f"{type(each).__name__} {places[id(each.optimizer.param_groups[0])]}", each)
+            for each in find_schedulers(optimizers, watching=True)
+        ]
+        counts = Counter(name for name, _ in found)
+        self._schedulers = {name: each for name, each in found if counts[name] == 1}
+
+    @property
+    def _groups(self) -> list[dict[str, Any]]:
+        return [group for each in self._optimizers for group in each.param_groups]
+
+    @property
+    def statistics(self) -> list[Tensor]:
+        """The running means and variances of the norm layers."""
+        return [each for layer in self._norms for each in layer.buffers(recurse=False)]
+
+    def read(self, step: int) -> State:
+        """Return the state without the `statistics`, which is cheap enough for every step."""
+        rates = [float(group["lr"] or 0) for group in self._groups]
+        return State(step, rates, _states_of(self._schedulers), _states_of(self._named))
+
+    def load(self, state: State, with_schedules: bool) -> None:
+        """Set the states. The schedules only fit if the script is at the step of `state`."""
+        _load_states(self._named, state.named)
+        with torch.no_grad():
+            for own, values in zip(self.statistics, state.statistics, strict=False):
+                if isinstance(values, Tensor) and values.shape == own.shape:
+                    own.copy_(values)
+        if with_schedules:
+            _load_states(self._schedulers, state.schedulers)
+            for group, rate in zip(self._groups, state.rates, strict=False):
+                if group["lr"] is not None:
+                    set_rate(group, rate)
+
+
+def _states_of(objects: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the states, with copies of the lists and dictionaries that later steps may change."""
+    return {
+        name: {k: v.copy() if type(v) in (list, dict) else v for k, v in each.state_dict().items()}
+        for name, each in objects.items()
+    }
+
+
+def _load_states(objects: Mapping[str, Any], states: Mapping[str, Any]) -> None:
+    for name, each in objects.items():
+        if isinstance(theirs := states.get(name), dict):
+            own = each.state_dict()
+            each.load_state_dict({k: _filled(theirs.get(k, OWN), v) for k, v in own.items()})
+
+
+def _filled(theirs: Any, own: Any) -> Any:
+    """Return `theirs`, with the parts of `own` in place of those that could not be sent."""
+    if isinstance(theirs, dict):
+        known = own if isinstance(own, dict) else {}
+        return {key: _filled(each, known.get(key)) for key, each in theirs.items()}
+    if isinstance(theirs, list):
+        items = dict(enumerate(own)) if isinstance(own, list) else {}
+        return [_filled(each, items.get(place)) for place, each in enumerate(theirs)]
+    return own if theirs is OWN else theirs
+
+
+def encode(value: Any, is_strict: bool = True) -> bytes:
+    """Return tensors and plain values, in tuples, lists and dictionaries, as MessagePack.
+
+    Any other value raises TypeError if this `is_strict`, and is otherwise decoded as `OWN`.
+    """
+    if isinstance(value, Tensor):
+        data = safetensors.torch.save({"values": value.detach().cpu().contiguous()})
+        value = msgspec.msgpack.Ext(TENSOR, data)
+    elif isinstance(value, np.number) and not is_strict:
+        value = value.item()
+    elif type(value) is tuple:
+        with suppress(TypeError):
+            value = msgspec.msgpack.Ext(TUPLE, encode([*value]))
+        if type(value) is tuple:
+            return encode(OWN, is_strict)
+    elif type(value) is list:
+        value = [msgspec.Raw(encode(each, is_strict)) for each in value]
+    elif type(value) is dict and all(type(key) in (str, int) for key in value):
+        value = {key: msgspec.Raw(encode(each, is_strict)) for key, each in value.items()}
+    elif type(value) not in (str, int, float, bool, type(None)):
+        if is_strict:
+            raise TypeError(f"cannot share a {type(value).__name__}")
+        value = msgspec.msgpack.Ext(UNKNOWN, b"")
+    return msgspec.msgpack.encode(value)
+
+
+def decode(content: bytes | memoryview, device: torch.device | str = "cpu") -> Any:
+    """Undo `encode`. Raises ValueError if `content` is malformed."""
+
+    def decode_extension(kind: int, data: memoryview) -> Any:
+        if kind == TENSOR:
+            return safetensors.torch.load(bytes(data))["values"].to(device)
+        return tuple(decode(data, device)) if kind == TUPLE else OWN
+
+    try:
+        return msgspec.msgpack.decode(content, ext_hook=decode_extension)
+    except (msgspec.DecodeError, SafetensorError, KeyError, TypeError, RecursionError) as error:
+        raise ValueError(f"malformed values: {error}") from error
