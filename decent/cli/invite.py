@@ -122,6 +122,7 @@ def launch_with_invitation(
     `command` are the words of this command line, for a repetition.
     """
     from decent.cli import run
+    from decent.cli.worker import with_method_that_grows
     from decent.launcher.friends import folders, successors
     from decent.launcher.friends.data import OutgoingFiles
     from decent.launcher.friends.invitation import OfferedRun
@@ -138,12 +139,14 @@ def launch_with_invitation(
     )
     least = own.min_workers or workers
     own = replace(own, workers=workers + (invite.places or 1), min_workers=least)
+    if terms.is_open:
+        own = with_method_that_grows(target, own, script)
     new = run.plan_to_join(target, own, script, range(workers))
     data = OutgoingFiles(invite.data, new.config.script.arguments)
     if terms.is_open and not new.config.can_grow:
         raise ConfigError(
             "--invite any needs a run that can grow: gossip, on its default graph",
-            remedy="add --averaging gossip, or give a number, such as --invite 3",
+            remedy="give --averaging gossip and no graph, or a number, such as --invite 3",
         )
     plan = _resume_if_unfinished(new)
     offering = OfferedRunBuilder(plan.config, data, terms)
@@ -229,7 +232,7 @@ def _start_server(
     may_map = invite.maps_port is not False and not invite.rendezvous
     before = folders.own_machine(earlier) if earlier else None
     maps_now = may_map and bool(invite.maps_port or (before and before.forwards_port))
-    entrance = ReachableRendezvous(code.token, port, plan.config.runtime.announce, maps_now)
+    entrance = ReachableRendezvous.open(code.token, port, plan.config.runtime, maps_now)
     if may_map and not maps_now and not sys.stderr.isatty():  # nobody would read how to ask for it
         entrance.find_outer_address()
     return entrance

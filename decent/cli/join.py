@@ -137,10 +137,9 @@ def join(
             (port for _, port in parse_valid_addresses(before.addresses[-1:] if before else [])),
             None,
         )
-        announced = plan.config.runtime.announce
         if maps_port is None:
             maps_port = found.offer.maps_port and not _is_inviter_in_local_network(found)
-        entrance = ReachableRendezvous(parsed.token, port, announced, maps_port)
+        entrance = ReachableRendezvous.open(parsed.token, port, plan.config.runtime, maps_port)
         stack.callback(entrance.close)
         if entrance.mapping is not None:
             click.echo(entrance.describe_mapping(), err=True)

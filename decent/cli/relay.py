@@ -31,8 +31,7 @@ def relay(port: int) -> None:
 
     \b
       decent relay
-      decent worker --place 0 -n 2 --rendezvous HOST:29400 train.py    # at home
-      decent worker --place 1 -n 2 --rendezvous HOST:29400 train.py    # in another home
+      decent worker --rendezvous HOST:29400 train.py    # in each home
     """
     from decent.transport.rendezvous_server import RendezvousServer
 

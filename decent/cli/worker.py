@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,6 +15,8 @@ from decent.cli.launch import SCRIPT_ARGUMENTS, ScriptCommand, config_and_script
 from decent.cli.options import RunOptions
 
 if TYPE_CHECKING:
+    from decent.config import Config
+    from decent.execution import Plan
     from decent.inputs.script import Script
     from decent.launcher.rendezvous import RendezvousAddress
 
@@ -31,7 +33,7 @@ WORKERS = ["DECENT_WORKERS", "WORLD_SIZE", "SLURM_NTASKS"]
     "--rendezvous",
     envvar="DECENT_RENDEZVOUS",
     metavar="HOST:PORT[/RUN]",
-    help="Address where the workers find each other: a free port on worker 0's machine.",
+    help="Address where the workers find each other: a free port of one machine, or a relay.",
 )
 @options.interface
 @options.machine_name
@@ -58,13 +60,13 @@ def worker(
 
     Start this command on every machine, with the same configuration or script and the same N. Each
     machine gets the merged model. All need the same secret in the environment variable
-    DECENT_TOKEN; `decent keygen --token` makes one. With gossip, further machines can join at any
-    time, and need neither --place nor -n.
+    DECENT_TOKEN; `decent keygen --token` makes one. Without --place and -n, a script begins on one
+    machine, averages by gossip, and further machines can join at any time.
 
     \b
       decent worker --place 0 -n 2 --rendezvous 10.0.0.1:29400 train.py
       decent worker --place 1 -n 2 --rendezvous 10.0.0.1:29400 train.py
-      decent worker --averaging gossip --rendezvous 10.0.0.1:29400 train.py
+      decent worker --rendezvous 10.0.0.1:29400 train.py
     """
     from decent.cli import run
     from decent.launcher import hosts
@@ -107,12 +109,13 @@ def worker(
             own = replace(own, joins=True)
             place = former_workers(resume or own.out)
             if not resume:
-                place, own = _with_size_of_run(place, own, target, script, meeting, token)
+                place, own = _with_size_of_run(place, own, target, script, meeting, token, stack)
         share = AssignedWorkers(place, meeting, token, interface, may_start_over=resume is None)
         if resume:
             plan = run.plan_to_resume(resume, own)
         else:
             plan = run.plan_to_join(target, own, script, place or (0,))
+            _tell_of_default_size(plan)
         fork_server.prepare_early()  # it imports torch while the machines find each other
         ctx.exit(run.execute_plan(plan, share.launch, own, resume_command))
 
@@ -124,24 +127,63 @@ def _with_size_of_run(
     script: Script,
     meeting: RendezvousAddress,
     token: str,
+    stack: ExitStack,
 ) -> tuple[tuple[int, ...], RunOptions]:
     """Return this machine's workers, if they are known, and its options with the run's size.
 
-    A run that was given no size begins with its first machine alone.
+    A script that was given no size begins on its first machine alone, with a method that can grow.
     """
     from decent.cli import run
     from decent.launcher.friends import newcomer
     from decent.launcher.resume import read_configuration
 
-    config = run.make_plan(target, replace(own, out=None), script, scripts=True).config
-    has_size = own.workers is not None or not config.can_grow
+    config = _configuration(target, own, script)
+    size = None
     if place and own.out:
-        size = read_configuration(own.out).workers
-    elif newcomer.is_first_machine(meeting):
-        here = run.with_default_workers(target, replace(own, workers=None), script).workers or 1
-        place = tuple(range(min(here, own.workers or here)))
-        size = None if has_size else here + 1
+        stored = read_configuration(own.out)
+        size = stored.workers
+        should_grow = stored.can_grow
+    elif found := stack.enter_context(newcomer.finding_run(meeting, token, config.runtime)):
+        size = int(found.settings["workers"])
+        should_grow = found.settings.get("averaging") == "gossip"
     else:
-        size = newcomer.size_of_run(meeting, token, config.runtime.start_s)
-    least = own.min_workers or (None if has_size else 1)
-    return place, replace(own, workers=own.workers or size, min_workers=least)
+        cards = run.with_default_workers(target, replace(own, workers=None), script).workers
+        place = tuple(range(min(cards or 1, own.workers or cards or 1)))
+        should_grow = own.workers is None and cards is not None
+    if should_grow:
+        own = with_method_that_grows(target, own, script)
+    if own.workers is not None or not _configuration(target, own, script).can_grow:
+        return place, replace(own, workers=own.workers or size)
+    return place, replace(own, workers=size or len(place) + 1, min_workers=own.min_workers or 1)
+
+
+def with_method_that_grows(target: options.Target, own: RunOptions, script: Script) -> RunOptions:
+    """Return the options with gossip, unless the user's settings ask for another method."""
+    from decent.errors import ConfigError
+
+    config = _configuration(target, own, script)
+    if config.schedule.name == "continuous" and {"averaging", "schedule.name"} <= {
+        *config.defaulted
+    }:
+        gossip = replace(own, averaging="gossip")
+        with suppress(ConfigError):  # a setting belongs to the default method
+            if _configuration(target, gossip, script).can_grow:
+                return gossip
+    return own
+
+
+def _configuration(target: options.Target, own: RunOptions, script: Script) -> Config:
+    from decent.cli import run
+
+    return run.make_plan(target, replace(own, out=None), script, scripts=True).config
+
+
+def _tell_of_default_size(plan: Plan) -> None:
+    """Say what to add, if a new run would wait for a number of workers that nobody has chosen."""
+    if plan.resumes or "workers" in plan.keys_of_user or "topology.name" in plan.keys_of_user:
+        return
+    click.echo(
+        f"decent: this run waits for {plan.topology.n} workers, the default. Give their number "
+        "with -n. For a run that begins at once and grows, give --averaging gossip and no --place",
+        err=True,
+    )

@@ -116,6 +116,7 @@ class AssignedWorkers:
             name,
             own,
             runtime.dead_s,
+            runtime,
         ) as rendezvous:
             setup = MachineSetup(
                 workers,
@@ -161,7 +162,13 @@ class _Connection:
         return self._agreement
 
     def reachable(self, config: Config) -> Config:
-        return config
+        return with_announced(config, self._rendezvous.announced)
+
+
+def with_announced(config: Config, announced: str) -> Config:
+    """Return `config` with this public address of the workers."""
+    runtime = msgspec.structs.replace(config.runtime, announce=announced)
+    return msgspec.structs.replace(config, runtime=runtime)
 
 
 def with_reachable_host(config: Config, interface: str | None, other: str) -> Config:

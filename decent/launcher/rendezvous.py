@@ -16,14 +16,18 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from decent.config import RuntimeTable
 from decent.errors import ConfigError, RuntimeFault
 from decent.files.machines import MembershipRecord
 from decent.files.text_files import make_printable
 from decent.launcher.machine.own import OwnMachine
 from decent.launcher.machine.roster import Roster
 from decent.launcher.mirror import RunFolderMirror
-from decent.launcher.servers import SYNC_S
+from decent.launcher.servers import SYNC_S, accepts_connections
 from decent.system import sockets
+from decent.transport import nat
+from decent.transport.configured import split_announced
+from decent.transport.relay import address_seen_by
 from decent.transport.rendezvous_server import ALIVE_S, RendezvousServer, Response, is_loopback
 
 LEAVE_S = 10.0
@@ -53,14 +57,44 @@ class RendezvousAddress(NamedTuple):
         return cls(found[1], int(found[2]), found[3] or "run")
 
     def __str__(self) -> str:
-        return f"{self.host}:{self.port}/{self.name}"
+        return f"{self.host_and_port}/{self.name}"
+
+    @property
+    def host_and_port(self) -> str:
+        return f"{self.host}:{self.port}"
+
+    def inner_ports(self, announced: str) -> list[int]:
+        """Return the free ports of this machine to which a router leads this address, if any.
+
+        Where it cannot find that out, a machine says so by the setting `announced`.
+        """
+        candidates = [self.port, nat.PORT]
+        port = nat.port_behind(self.host, self.port, candidates)
+        if port is not None:
+            return [port]
+        is_said = announced == self.host_and_port
+        return candidates if is_said and not accepts_connections((self.host, self.port)) else []
+
+    def describe_silence(self, patience_s: float) -> str:
+        """Return the message, with its remedy, for a server that has never answered."""
+        text = (
+            f"nothing has answered at {self} for {patience_s:.0f} s. Start the machine or relay "
+            "that has this address, and check that no firewall blocks the port"
+        )
+        if is_own_address(self.host):
+            return text
+        return (
+            f"{text}. If it is this machine's public address, have it lead to the same port or to "
+            f"{nat.PORT} here, and add --announce {self.host_and_port} on this machine only"
+        )
 
 
 class Rendezvous:
     """A context manager that registers `workers` at a rendezvous server, and syncs the run folder.
 
     `run` is the run's unique id; if it is empty, the server chooses one. `own` describes this
-    machine, and another one is lost after a silence of `lost_s`.
+    machine, and another one is lost after a silence of `lost_s`. `runtime` has the settings of
+    this machine's ports.
 
     Raises RuntimeFault if no server answers within `patience_s`, and ConfigError if one of
     `workers` runs on another machine already, or if the run has another token.
@@ -76,7 +110,11 @@ class Rendezvous:
         run: str = "",
         own: OwnMachine | None = None,
         lost_s: float = 15.0,
+        runtime: RuntimeTable | None = None,
     ) -> None:
+        self._runtime = runtime or RuntimeTable()
+        self.announced = self._runtime.announce
+        """the public address of the workers: without its port, if that leads to the server"""
         self.address = address
         self.run = run
         self.finished = False
@@ -131,12 +169,12 @@ class Rendezvous:
             response = self.sync()
             now_s = time.perf_counter()
             if response is None:
-                if self._server is None and is_own_address(self.address.host):
+                if self._server is None:
                     self._serve_address()
                     if self._server is not None:
                         continue
                 if now_s > start_s + patience_s:
-                    raise self._no_answer_error(patience_s)
+                    raise RuntimeFault(self.address.describe_silence(patience_s))
             elif response.occupied_by and now_s < occupied_until_s:
                 time.sleep(SYNC_S)
             else:
@@ -149,7 +187,7 @@ class Rendezvous:
             raise ConfigError(
                 f"worker {workers} of {self.address} already runs at {place}",
                 remedy="give each machine other workers; if this is another run, name it: "
-                f"{self.address.host}:{self.address.port}/ANOTHER",
+                f"{self.address.host_and_port}/ANOTHER",
             )
         self.run = response.run
         self.mirror.servers.run = response.run
@@ -157,21 +195,55 @@ class Rendezvous:
         self.sync()
 
     def _serve_address(self) -> None:
-        """Start the main rendezvous server, unless another one has its port."""
-        with suppress(OSError):
-            self._server = RendezvousServer(self.address.host, self.address.port, self._token)
-            time.sleep(REJOIN_S)  # if it was restarted, others know the run's id
+        """Start the main rendezvous server if the address is this machine's, and free."""
+        host, port, _ = self.address
+        is_own = is_own_address(host)
+        inner_ports = [] if is_own else self.address.inner_ports(self.announced)
+        if inner_ports:
+            self._server = RendezvousServer("", 0, self._token)
+            for inner_port in inner_ports:
+                self._server.listen_also(inner_port)
+            self._first = self.mirror.servers.link_to((sockets.LOOPBACK, self._server.port))
+        elif is_own or 0 in self._workers:  # a load balancer leads here only once a server listens
+            with suppress(OSError):
+                self._server = RendezvousServer(host, port, self._token)
+        if self._server is not None:  # if it was restarted, others know the run's id
+            time.sleep(REJOIN_S)
 
     def _serve(self) -> None:
-        """Start a backup rendezvous server, unless this machine runs the main one."""
+        """Publish the addresses of this machine's server. Start a backup if it runs none yet."""
         member = self.mirror.own.member
-        if self._server is None:
+        if self._server is not None and self._server.id == self._first.server:
+            member.addresses = [self.address.host_and_port]
+        else:
             host = own_address_towards(self.address.host)
-            self._server = RendezvousServer(host, 0, self._token)
+            outer = None if is_loopback(host) else self._outer_address(host)
+            if self._server is None:
+                self._server = RendezvousServer("" if outer else host, 0, self._token)
             member.addresses = [f"{host}:{self._server.port}"]
+            if outer and (outer[1] == self._server.port or self._server.listen_also(outer[1])):
+                member.addresses.append(outer[0])
             self.mirror.servers.start_sync_thread((host, self._server.port))
+        if self.announced in member.addresses:
+            self.announced, _ = split_announced(self.announced)
         member.server = self._server.id
         self.mirror.publish(now=True)
+
+    def _outer_address(self, own_host: str) -> tuple[str, int] | None:
+        """Return the HOST:PORT of a backup server behind a router, and its inner port.
+
+        Rented machines tend to have the same open port, so that is the port of the rendezvous.
+        None if there is no router, or if the user's ports are meant for the workers.
+        """
+        host, port = split_announced(self.announced)
+        if self._runtime.port or port == nat.PORT:
+            return None
+        if port is not None:
+            return (self.announced, nat.PORT) if nat.port_behind(host, port, [nat.PORT]) else None
+        host = host or address_seen_by(self._first.place)
+        return (
+            None if host in ("", own_host) else (f"{host}:{self.address.port}", self.address.port)
+        )
 
     def check_token(self) -> None:
         """Raise ConfigError if our secret token differs from that of all other machines.
@@ -189,12 +261,6 @@ class Rendezvous:
         is_alone = mirror.heard_others and not mirror.heard_ours
         if (is_alone and not is_needed) or self._first.refused:
             raise wrong_token_error(self.address)
-
-    def _no_answer_error(self, patience_s: float) -> RuntimeFault:
-        return RuntimeFault(
-            f"the rendezvous server {self.address} has not answered for {patience_s:.0f} s. Start "
-            "the machine or relay that has this address, and check that no firewall blocks the port"
-        )
 
 
 def wrong_token_error(address: RendezvousAddress) -> ConfigError:

@@ -146,6 +146,12 @@ def announced_port(announced: str) -> str:
     return port if port != announced and port.isdecimal() else ""
 
 
+def split_announced(announced: str) -> tuple[str, int | None]:
+    """Return the host of HOST or HOST:PORT, and its port if it has one."""
+    port = announced_port(announced)
+    return (announced.removesuffix(f":{port}"), int(port)) if port else (announced, None)
+
+
 @cache
 def is_local(address: str) -> bool:
     """Return whether messages to an address stay on this machine."""

@@ -37,6 +37,7 @@ import socket
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from ipaddress import ip_address
 
 from decent.system.resources import allow_many_open_files
 from decent.system.sockets import LocalAddress
@@ -83,6 +84,17 @@ def has_other_token(host: str, port: int, token: str) -> bool:
             return not connection.recv(1)
     except (OSError, UnicodeError):  # a relay with this token is silent until the time is over
         return False
+
+
+def address_seen_by(relay: tuple[str, int]) -> str:
+    """Return the address from which a relay sees this machine; empty if it does not answer."""
+    with (
+        suppress(OSError, ValueError),
+        socket.create_connection((relay[0].strip("[]"), relay[1]), QUICK_S) as connection,
+    ):
+        connection.sendall(GREETING + b"\n")
+        return str(ip_address(_receive_line(connection).partition(" ")[2]))
+    return ""
 
 
 def connect(relay: tuple[str, int], token: str, name: str) -> socket.socket | None:
@@ -171,7 +183,7 @@ class Relay:
         self.port: int = listener.getsockname()[1]
         self.visitors: set[str] = set()
         """the first addresses from which clients of the rendezvous server have come"""
-        self._listener = listener
+        self._listeners: list[socket.socket] = []
         self._token = token
         self._behind = behind
         self._waiting: dict[str, list[socket.socket]] = defaultdict(list)  # by name, newest last
@@ -181,21 +193,27 @@ class Relay:
         )  # have not shown what they want
         self._clients = ConnectionLimiter(CLIENTS, ALL_CLIENTS)  # of the rendezvous server
         allow_many_open_files()
-        listener.setblocking(False)
         self._thread = LoopThread("relay")
-        self._thread.start(self._accept_connections())
+        self.serve(listener)
+
+    def serve(self, listener: socket.socket) -> None:
+        """Accept the connections of a listening socket, until `close` closes it."""
+        listener.setblocking(False)
+        self._listeners.append(listener)
+        self._thread.start(self._accept_connections(listener))
 
     def close(self) -> None:
         self._thread.close()
-        self._listener.close()
+        for listener in self._listeners:
+            listener.close()
         for connections in self._waiting.values():
             for connection in connections:
                 connection.close()
 
-    async def _accept_connections(self) -> None:
+    async def _accept_connections(self, listener: socket.socket) -> None:
         while True:
             try:
-                connection, address = await self._thread.loop.sock_accept(self._listener)
+                connection, address = await self._thread.loop.sock_accept(listener)
             except OSError:  # no descriptor is left: wait until some connections have ended
                 await asyncio.sleep(0.1)
                 continue

@@ -211,6 +211,14 @@ class RendezvousServer:
         self._thread = threading.Thread(target=self._serve, name="rendezvous server", daemon=True)
         self._thread.start()
 
+    def listen_also(self, port: int) -> bool:
+        """Serve at a further port of all interfaces. Return False if it is not free."""
+        try:
+            self._relay.serve(_listen("", port))
+        except OSError:
+            return False
+        return True
+
     def close(self, patience_s: float = 0.0) -> None:
         """Stop when all machines have left, and after `patience_s` at the latest."""
         end_s = time.perf_counter() + patience_s

@@ -149,10 +149,19 @@ class Homes:
             with suppress(ProcessLookupError):
                 os.kill(int(process), number)
 
-    def forward(self, home: int, port: int) -> None:
-        """Let the router of a home forward a TCP port to the computer."""
-        rule = f"add rule ip nat in iifname eth0 tcp dport {port} dnat to {COMPUTER}"
+    def forward(
+        self, home: int, port: int, inner: int | None = None, leads_back: bool = False
+    ) -> None:
+        """Let the router of a home forward a TCP port to the computer, at the port `inner`.
+
+        If it `leads_back`, the computer reaches itself at the public address too, as in a cloud.
+        """
+        match = f"ip daddr {router_address(home)}" if leads_back else "iifname eth0"
+        rule = f"add rule ip nat in {match} tcp dport {port} dnat to {COMPUTER}:{inner or port}"
         self.run(f"r{home}", "nft", rule)
+        if leads_back:
+            self.run(f"r{home}", "nft", f"add rule ip nat out ip saddr {COMPUTER} masquerade")
+            self._ip(f"r{home}", f"link set to-{home} type bridge_slave hairpin on")
 
     def add_computer(self, home: int, name: str, number: int) -> None:
         """Put another computer, 192.168.1.`number`, into a home."""

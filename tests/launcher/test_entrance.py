@@ -9,9 +9,12 @@ from typing import Any
 import pytest
 
 from decent.cli.invite import _print_invitation
+from decent.config import RuntimeTable
 from decent.launcher.friends import entrance
 from decent.launcher.friends.entrance import ReachableRendezvous
 from decent.launcher.friends.invitation import InvitationCode
+from decent.launcher.rendezvous import RendezvousAddress
+from decent.launcher.servers import accepts_connections
 from decent.system import sockets
 from decent.transport.routers import NO_ADDRESS, ForwardingDeclined, NoAnswer
 
@@ -30,7 +33,7 @@ HOME = ("wlan0", "192.168.1.2")
         ([HOME, ("wlan0", "2a02:1::5")], "", [HOME[1], "[2a02:1::5]"], "by IPv6"),
         ([("br-lan", "192.168.0.4")], "", ["192.168.0.4"], "in this network can"),
         ([HOME, ("eth0", "11.1.2.3")], "", ["11.1.2.3", HOME[1]], ""),
-        ([HOME], "home.example:29500", ["home.example", HOME[1]], ""),
+        ([HOME], "home.example", ["home.example", HOME[1]], ""),
     ],
 )
 def test_the_addresses_of_a_machine(
@@ -47,6 +50,18 @@ def test_the_addresses_of_a_machine(
         assert opened.addresses == [f"{host}:{opened.server.port}" for host in hosts]
         assert problem in opened.describe_problem()
         assert bool(problem) == bool(opened.describe_problem())
+
+
+@pytest.mark.parametrize("workers_port", [0, 5000])
+def test_an_announced_port_is_the_servers_unless_the_workers_have_theirs(
+    monkeypatch: pytest.MonkeyPatch, place: RendezvousAddress, workers_port: int
+) -> None:
+    monkeypatch.setattr(entrance, "own_addresses", list)
+    runtime = RuntimeTable(announce=f"home.example:{place.port}", port=workers_port)
+    with closing(ReachableRendezvous.open("secret", None, runtime, maps_port=False)) as opened:
+        outer = [] if workers_port else [runtime.announce]
+        assert opened.addresses == [*outer, f"home.example:{opened.server.port}"]
+        assert accepts_connections((place.host, place.port)) == bool(outer)
 
 
 @pytest.mark.parametrize("router", [None, NoAnswer(), ForwardingDeclined(NO_ADDRESS)])

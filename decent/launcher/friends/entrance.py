@@ -10,19 +10,19 @@ from functools import partial
 from ipaddress import ip_address, ip_network
 from typing import Literal, NamedTuple, TypeVar
 
+from decent.config import RuntimeTable
 from decent.errors import ConfigError
 from decent.launcher.rendezvous import outer_address
 from decent.system import WINDOWS, sockets
-from decent.transport.configured import announced_port
+from decent.transport.configured import split_announced
 from decent.transport.local_network import NO_DISCOVERY, discovery_is_allowed
+from decent.transport.nat import PORT
 from decent.transport.port_mapping import PortMapping, address_of_router, map_port
 from decent.transport.rendezvous_server import RendezvousServer
 from decent.transport.routers import NO_ADDRESS, ForwardingDeclined, NoAnswer
 
-PORT = 29_400
-"""the first port that is tried for the rendezvous server"""
 PORTS = 100
-"""how many ports are tried"""
+"""how many ports are tried for the rendezvous server, from PORT on"""
 LEAVE_S = 3.0
 """how long the server waits for other machines to leave before it closes"""
 NEARBY_S = 20.0
@@ -101,7 +101,7 @@ def free_port(preferred: int | None = None) -> int:
 class ReachableRendezvous:
     """This machine's rendezvous server and port forwarding. It listens on `port` if that is free.
 
-    `announced` is the setting runtime.announce. With `maps_port`, the router is asked to forward
+    `announced` is its public HOST or HOST:PORT. With `maps_port`, the router is asked to forward
     the port, unless this machine has a public address.
     """
 
@@ -111,7 +111,7 @@ class ReachableRendezvous:
         self.server = _open_server(token, port)
         self.own = own_addresses()
         self.mapping: PortMapping | None = None
-        self._announced = announced.removesuffix(f":{announced_port(announced)}")
+        self._announced, self.outer_port = split_announced(announced)
         self._is_public = bool(announced) or any(each.kind == "public" for each in self.own)
         self._router_address = ""  # in the internet
         self._is_behind_provider = False
@@ -121,6 +121,20 @@ class ReachableRendezvous:
         self._is_port_wanted = maps_port
         if maps_port:
             self._map_port()
+
+    @classmethod
+    def open(
+        cls, token: str, port: int | None, runtime: RuntimeTable, maps_port: bool
+    ) -> ReachableRendezvous:
+        """Start the server. The port in runtime.announce is its own, unless runtime.port is set.
+
+        A router may lead that port to the same one or to the usual one, so it listens on both.
+        """
+        announced = split_announced(runtime.announce)[0] if runtime.port else runtime.announce
+        entrance = cls(token, port, announced, maps_port)
+        if entrance.outer_port:
+            entrance.server.listen_also(entrance.outer_port)
+        return entrance
 
     def _map_port(self) -> None:
         self.mapping = self._ask_router(partial(map_port, port=self.server.port))
@@ -199,6 +213,8 @@ class ReachableRendezvous:
             found.insert(0, f"{self._router_address}:{self.server.port}")
         if self._announced:
             found.insert(0, f"{self._announced}:{self.server.port}")
+        if self.outer_port:
+            found.insert(0, f"{self._announced}:{self.outer_port}")
         return [*dict.fromkeys(found)] or [f"127.0.0.1:{self.server.port}"]
 
     def describe_mapping(self) -> str:

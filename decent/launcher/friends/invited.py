@@ -25,7 +25,7 @@ from decent.files.run_folder import RunFolder
 from decent.files.writing import folder_lock, write_secret, write_stored
 from decent.launcher import driver, supervisor
 from decent.launcher.agreement import SettingsMatchCheck
-from decent.launcher.assigned import with_reachable_host
+from decent.launcher.assigned import with_announced, with_reachable_host
 from decent.launcher.friends import folders, successors
 from decent.launcher.friends.entrance import ReachableRendezvous
 from decent.launcher.friends.invitation import InvitationCode, OfferedRun
@@ -40,6 +40,7 @@ from decent.launcher.mirror import RunFolderMirror
 from decent.launcher.rendezvous import outer_address
 from decent.launcher.servers import Place, parse_valid_addresses
 from decent.system.sockets import LOOPBACK
+from decent.transport.configured import split_announced
 from decent.transport.local_network import LocalNetwork
 
 MOST_ADDRESSES = 10
@@ -225,6 +226,8 @@ class _Connection:
         own = [outer_address(), *(each.host for each in participant.entrance.own)]
         hosts = [host for host in (*reached, *own) if host]
         other = min(hosts, key=lambda host: ":" in host, default=LOOPBACK)  # IPv4 if possible
+        if participant.entrance.outer_port:  # the server has it, and relays for the workers
+            config = with_announced(config, split_announced(config.runtime.announce)[0])
         return with_reachable_host(config, participant.interface, other)
 
 

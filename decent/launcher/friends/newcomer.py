@@ -1,14 +1,16 @@
-"""Finds the size of a run, and free worker numbers in it, for `decent worker` without --place."""
+"""Finds a run and free worker numbers in it, or begins it, for `decent worker` without --place."""
 
 from __future__ import annotations
 
 import time
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+from secrets import token_hex
 
 import msgspec
 
-from decent.config import Config
+from decent.config import Config, RuntimeTable
 from decent.errors import ConfigError, RuntimeFault
 from decent.files.machines import MembershipRecord
 from decent.launcher.agreement import LaunchSettings
@@ -22,16 +24,45 @@ from decent.launcher.servers import (
     accepts_connections,
 )
 
+EMPTY_S = 5.0
+"""how long a relay has to be without the run before a machine begins it. One that was given
+worker 0 may be starting, or the relay may have been restarted."""
 
-def is_first_machine(address: RendezvousAddress) -> bool:
-    """Return whether `address` belongs to this machine, and nothing serves it yet."""
-    return is_own_address(address.host) and not accepts_connections((address.host, address.port))
+
+def is_first_machine(address: RendezvousAddress, announced: str = "") -> bool:
+    """Return whether `address` leads to this machine, and nothing serves it yet."""
+    if is_own_address(address.host):
+        return not accepts_connections((address.host, address.port))
+    return bool(address.inner_ports(announced))
 
 
-def size_of_run(address: RendezvousAddress, token: str, patience_s: float) -> int:
-    """Return the number of workers that the run at `address` has begun with."""
-    with closing(_Visit(address, token, "")) as visit:
-        return int(visit.wait_for_run(patience_s).settings["workers"])
+@contextmanager
+def finding_run(
+    address: RendezvousAddress, token: str, runtime: RuntimeTable
+) -> Iterator[LaunchSettings | None]:
+    """Yield the settings of the run at `address`, or None if this machine has to begin it.
+
+    At a relay, that is the machine that gets a lock, which it holds during the block.
+    """
+    if is_first_machine(address, runtime.announce):
+        yield None
+        return
+    lock = RendezvousConnections(f"{address.name}/first", token, token_hex(8), lambda *_: None)
+    lock.workers = (0,)
+    lock.is_calm = True
+
+    def take_lock() -> bool:
+        place = address.host, address.port
+        response = lock.exchange(lock.link_to(place))
+        if response is None or response.refused or response.occupied_by:
+            return False
+        lock.start_sync_thread(place)
+        return True
+
+    with closing(lock):
+        with closing(_Visit(address, token, "")) as visit:
+            settings = visit.wait_for_run(runtime.start_s, take_lock)
+        yield settings
 
 
 def claim_workers(
@@ -43,8 +74,11 @@ def claim_workers(
     last is 0, which the machine with the address takes when it is replaced.
     """
     with closing(_Visit(address, token, machine_and_folder_id(out))) as visit:
-        LaunchSettings.of(config, ()).check(visit.wait_for_run(config.runtime.start_s), "the run")
-        steps = {worker: each.step for each in visit.machines for worker in each.workers}
+        settings = visit.wait_for_run(config.runtime.start_s)
+        assert settings is not None
+        LaunchSettings.of(config, ()).check(settings, "the run")
+        machines = sorted(visit.machines.values(), key=lambda each: each.step)
+        steps = {worker: each.step for each in machines for worker in each.workers}
         claimed: list[int] = []
         for worker in sorted(
             range(config.places), key=lambda each: (not each, steps.get(each, -1))
@@ -66,36 +100,57 @@ class _Visit:
 
     def __init__(self, address: RendezvousAddress, token: str, location: str) -> None:
         self.servers = RendezvousConnections(address.name, token, location, self._on_message)
-        self.machines: list[MembershipRecord] = []
+        self.machines: dict[str, MembershipRecord] = {}
+        """the latest description of each machine, by id"""
         self._address = address
-        self._terms: LaunchSettings | None = None
+        self._terms: dict[str, LaunchSettings] = {}  # by machine
 
     def _on_message(self, message: MachineMessage | None, is_new: bool) -> None:
         if message is None:
             return
-        self.machines += [*message.absent, message.sender]
+        for each in (*message.absent, message.sender):
+            if each.version >= self.machines.get(each.id, each).version:
+                self.machines[each.id] = each
         for files in (message.files or {}).values():
-            if self._terms is None or message.sender.visits:  # others may have been refused
-                with suppress(KeyError, msgspec.DecodeError):
-                    self._terms = msgspec.json.decode(files[TERMS], type=LaunchSettings)
+            with suppress(KeyError, msgspec.DecodeError):
+                terms = msgspec.json.decode(files[TERMS], type=LaunchSettings)
+                self._terms[message.sender.id] = terms
 
-    def wait_for_run(self, patience_s: float) -> LaunchSettings:
-        """Return the settings of the run, as soon as one of its machines has published them."""
+    def _settings_of_run(self) -> LaunchSettings | None:
+        """Return the run's settings; None if it has not begun, or all its machines gave it up."""
+        machines = [self.machines[id] for id in self._terms]
+        members = [each for each in machines if not each.has_left or each.state == "done"]
+        if not members:
+            return None
+        # a machine that has not trained may have been refused
+        best = max(members, key=lambda each: (bool(each.visits), each.state != "failed"))
+        return self._terms[best.id]
+
+    def wait_for_run(
+        self, patience_s: float, may_begin: Callable[[], bool] = lambda: False
+    ) -> LaunchSettings | None:
+        """Return the settings of the run, as soon as one of its machines has published them.
+
+        Return None if the server has no such run, and this machine `may_begin` it.
+        """
         address = self._address
         link = self.servers.link_to((address.host, address.port))
-        until_s = time.perf_counter() + patience_s
+        silent_s = time.perf_counter()  # when the server last did not answer
+        until_s = silent_s + max(patience_s, 2 * EMPTY_S)
         while time.perf_counter() < until_s:
-            self.servers.exchange(link)
+            if self.servers.exchange(link) is None:
+                silent_s = time.perf_counter()
             if link.refused:
                 raise wrong_token_error(address)
-            if self._terms is not None:
-                self._terms.check_version("the run")
-                return self._terms
+            if settings := self._settings_of_run():
+                settings.check_version("the run")
+                return settings
+            if time.perf_counter() > silent_s + EMPTY_S and may_begin():
+                return None
             time.sleep(SYNC_S)
-        raise RuntimeFault(
-            f"no run has answered at {address} for {patience_s:.0f} s. Start the machine with that "
-            "address first, and check its firewall. At a relay, the first machine needs --place 0"
-        )
+        if link.answers:
+            raise RuntimeFault(f"no machine has begun the run at {address}. Start this one again")
+        raise RuntimeFault(address.describe_silence(patience_s))
 
     def close(self) -> None:
         self.servers.close()
