@@ -123,6 +123,7 @@ def launch_with_invitation(
     """
     from decent.cli import run
     from decent.cli.worker import with_method_that_grows
+    from decent.launcher.capacity import check_gpus
     from decent.launcher.friends import folders, successors
     from decent.launcher.friends.data import OutgoingFiles
     from decent.launcher.friends.invitation import OfferedRun
@@ -148,6 +149,7 @@ def launch_with_invitation(
             "--invite any needs a run that can grow: gossip, on its default graph",
             remedy="give --averaging gossip and no graph, or a number, such as --invite 3",
         )
+    check_gpus(new.config)
     plan = _resume_if_unfinished(new)
     offering = OfferedRunBuilder(plan.config, data, terms)
     changed = offering.changed_files(plan.out) if plan.out and plan.resumes else []

@@ -71,6 +71,7 @@ def worker(
     from decent.cli import run
     from decent.launcher import hosts
     from decent.launcher.assigned import AssignedWorkers, default_rendezvous
+    from decent.launcher.capacity import check_gpus
     from decent.launcher.rendezvous import RendezvousAddress
     from decent.launcher.resume import former_workers
     from decent.system import fork_server
@@ -103,6 +104,9 @@ def worker(
             elif given["out"]:
                 out = stack.enter_context(hosts.reserve_run_folder(given["out"], place[0], launch))
                 given["out"] = out
+        elif given["out"] and place and "SLURM_STEP_ID" in os.environ:  # all tasks get this -o
+            folder = hosts.reserve_run_folder(given["out"], place[0], str(meeting.port))
+            given["out"] = stack.enter_context(folder)
         own = RunOptions(**given)
         target, script = config_and_script(targets, module, ctx.meta[SCRIPT_ARGUMENTS])
         if not place:
@@ -117,6 +121,7 @@ def worker(
             plan = run.plan_to_join(target, own, script, place or (0,))
             _tell_of_default_size(plan)
         fork_server.prepare_early()  # it imports torch while the machines find each other
+        check_gpus(plan.config)
         ctx.exit(run.execute_plan(plan, share.launch, own, resume_command))
 
 
