@@ -32,6 +32,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rendezvous, "REJOIN_S", 0.0)
     monkeypatch.setattr(rendezvous, "LEAVE_S", 0.0)
     monkeypatch.setattr(newcomer, "EMPTY_S", 0.0)
+    monkeypatch.setattr(newcomer, "ALIVE_S", 0.0)
 
 
 @pytest.fixture

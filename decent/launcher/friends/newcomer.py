@@ -23,6 +23,7 @@ from decent.launcher.servers import (
     RendezvousConnections,
     accepts_connections,
 )
+from decent.transport.rendezvous_server import ALIVE_S
 
 EMPTY_S = 5.0
 """how long a relay has to be without the run before a machine begins it. One that was given
@@ -79,12 +80,16 @@ def claim_workers(
         LaunchSettings.of(config, ()).check(settings, "the run")
         machines = sorted(visit.machines.values(), key=lambda each: each.step)
         steps = {worker: each.step for each in machines for worker in each.workers}
+        numbers = sorted(range(config.places), key=lambda each: (not each, steps.get(each, -1)))
         claimed: list[int] = []
-        for worker in sorted(
-            range(config.places), key=lambda each: (not each, steps.get(each, -1))
-        ):
-            if len(claimed) < wanted and visit.servers.claim_workers([*claimed, worker]):
-                claimed.append(worker)
+        until_s = time.perf_counter() + 2 * ALIVE_S  # a machine that has just died still counts
+        while True:
+            for worker in numbers:
+                if len(claimed) < wanted and visit.servers.claim_workers([*claimed, worker]):
+                    claimed.append(worker)
+            if claimed or time.perf_counter() > until_s:
+                break
+            time.sleep(SYNC_S)
     if not claimed:
         remedy = "wait until a machine has left"
         if not config.can_grow:
