@@ -37,6 +37,8 @@ Cause = Literal["key", "mechanism", "closed"]
 closed"""
 HANDSHAKE_S = 25.0
 """how long an unknown key may wait to become known; ZeroMQ ends a handshake after 30 s"""
+RETRY_S = 0.2
+"""how often such a key is looked up again, which reads a file of every worker"""
 TIMES = 3
 REFUSED = zmq.EVENT_HANDSHAKE_FAILED_AUTH
 BROKEN = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
@@ -87,6 +89,7 @@ class CurveEncryption:
         self._refusal = TRY_AGAIN if later else REFUSED_KEY
         self._patience_s = HANDSHAKE_S if later else 0.0
         self._requests: list[tuple[float, list[bytes]]] = []  # unanswered, with their arrival time
+        self._retried_s = 0.0
         self._zap: zmq.Socket[bytes]
 
     def secure_listener(self, router: zmq.Socket[bytes], poller: zmq.Poller) -> None:
@@ -113,10 +116,13 @@ class CurveEncryption:
         after a whole handshake's time. So its request is kept for HANDSHAKE_S first.
         """
         now_s = time.perf_counter()
+        requests = []
+        if now_s >= self._retried_s + RETRY_S:
+            self._retried_s = now_s
+            requests = self._requests
+            self._requests = []
         while self._zap.poll(0):
-            self._requests.append((now_s, self._zap.recv_multipart()))
-        requests = self._requests
-        self._requests = []
+            requests.append((now_s, self._zap.recv_multipart()))
         for since_s, request in requests:
             *route, _, number, _, address, _, _, key = request
             public = z85.encode(key).decode()

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 
@@ -228,6 +230,19 @@ class Wire:
             while said := a.recv(65536):
                 self.heard += said
                 b.sendall(said)
+
+
+def test_an_unknown_key_is_not_looked_up_in_every_loop(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("decent.transport.curve.RETRY_S", math.inf)
+    known = Mock(get=Mock(return_value=None))
+    low, high = make(0, RUN[0], known=known), make(1, RUN[1])
+    high.dial(0, low.address, RUN[0].public)
+    assert Seen(low, high).until(lambda: known.get.called)
+    for _ in range(100):
+        assert not [*low.refusals()]
+    assert known.get.call_count == 1
 
 
 def test_a_key_that_becomes_known_later_is_accepted_then(make: Make) -> None:
