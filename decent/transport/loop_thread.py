@@ -21,11 +21,12 @@ class LoopThread:
         """Begin `work` in the loop. May be called from any thread."""
         self.loop.call_soon_threadsafe(self.begin, work)
 
-    def begin(self, work: Coroutine[Any, Any, None]) -> None:
+    def begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start `work` as a task. Call this only from the event loop's thread."""
         task = self.loop.create_task(work)
         self._tasks.add(task)  # the loop itself does not keep tasks
         task.add_done_callback(self._tasks.discard)
+        return task
 
     def close(self) -> None:
         """Cancel all work, and end the thread. Further calls do nothing."""

@@ -86,6 +86,14 @@ def has_other_token(host: str, port: int, token: str) -> bool:
         return False
 
 
+def _has_ended(connection: socket.socket) -> bool:
+    """Return whether a non-blocking connection is broken, or the other end has closed it."""
+    try:
+        return not connection.recv(1, socket.MSG_PEEK)
+    except OSError as error:
+        return not isinstance(error, BlockingIOError)
+
+
 def address_seen_by(relay: tuple[str, int]) -> str:
     """Return the address from which a relay sees this machine; empty if it does not answer."""
     with (
@@ -272,11 +280,22 @@ class Relay:
     async def _hold_until_peer_connects(self, connection: socket.socket, name: str) -> None:
         """Keep the connection of a worker until another worker wants to reach it."""
         async with self._arrived:
+            if name not in self._waiting:
+                self._close_abandoned()
             waiting = self._waiting[name]
             waiting.append(connection)
             if len(waiting) > WAITING:
                 waiting.pop(0).close()
             self._arrived.notify_all()
+
+    def _close_abandoned(self) -> None:
+        """Close the waiting connections of workers that have gone."""
+        for name, waiting in [*self._waiting.items()]:
+            for connection in [each for each in waiting if _has_ended(each)]:
+                waiting.remove(connection)
+                connection.close()
+            if not waiting:
+                del self._waiting[name]
 
     async def _connect_workers(self, connection: socket.socket, name: str) -> None:
         """Connect a worker with the one that waits under this name."""

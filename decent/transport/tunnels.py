@@ -52,6 +52,7 @@ class Tunnels:
         self._run = run
         self._listening = listening
         self._listeners: dict[int, tuple[str, socket.socket]] = {}  # address and listener, by peer
+        self._serving: dict[socket.socket, asyncio.Task[None]] = {}  # by listener
         self._thread = LoopThread("tunnels")
         for _ in range(WAITING):
             self._thread.start(self._wait_at_relay(self._relay_name(me)))
@@ -65,13 +66,25 @@ class Tunnels:
             listener, address = listen_locally()
             listener.setblocking(False)
             self._listeners[peer] = address, listener
-            self._thread.start(self._serve(listener, self._relay_name(peer)))
+            self._thread.loop.call_soon_threadsafe(self._start_serving, listener, peer)
         return self._listeners[peer][0]
+
+    def forget(self, peer: int) -> None:
+        """Close the local socket for `peer`, if there is one."""
+        if peer in self._listeners:
+            _, listener = self._listeners.pop(peer)
+            self._thread.loop.call_soon_threadsafe(self._stop_serving, listener)
+
+    def _start_serving(self, listener: socket.socket, peer: int) -> None:
+        task = self._thread.begin(self._serve(listener, self._relay_name(peer)))
+        task.add_done_callback(lambda _: listener.close())
+        self._serving[listener] = task
+
+    def _stop_serving(self, listener: socket.socket) -> None:
+        self._serving.pop(listener).cancel()
 
     def close(self) -> None:
         self._thread.close()
-        for _, listener in self._listeners.values():
-            listener.close()
 
     async def _serve(self, listener: socket.socket, name: str) -> None:
         """Connect everything that arrives at `listener` with the worker called `name`."""

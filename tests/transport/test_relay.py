@@ -116,6 +116,18 @@ def test_workers_know_their_address_outside(ends: tuple[End, End]) -> None:
     assert ends[0][1].outside == "127.0.0.1"
 
 
+def test_a_relay_closes_the_connections_of_workers_that_have_gone(served: Relay) -> None:
+    place = "127.0.0.1", served.port
+    with closing(Tunnels(place, TOKEN, "run", 0, place)):
+        with closing(Tunnels(place, TOKEN, "run", 1, place)):
+            until(lambda: [*map(len, served._waiting.copy().values())] == [2, 2])
+            left_over = [*served._waiting["run/1"]]
+        until(lambda: all(map(relay._has_ended, left_over)))
+        with closing(Tunnels(place, TOKEN, "run", 2, place)):
+            until(lambda: {*served._waiting.copy()} == {"run/0", "run/2"})
+            assert [each.fileno() for each in left_over] == [-1, -1]
+
+
 # strangers
 
 

@@ -162,6 +162,7 @@ class Connections:
                 self._unused_s.pop(peer, None)
             elif now_s > self._unused_s.setdefault(peer, now_s) + self._spec.settings.limits.dead_s:
                 self._sockets.hang_up(peer)
+                self._close_tunnel_to(peer)
                 del self._dialled[peer], self._unused_s[peer]
                 self._searches.pop(peer, None)
 
@@ -241,12 +242,21 @@ class Connections:
     def _connect(self, worker: Worker, peer: int, route: Route) -> bool:
         """Connect to a peer. Return False if its address is invalid."""
         self._dialled[peer] = route
+        self._close_tunnel_to(peer)
+        address = route.address
+        if route.relayed:
+            host, _, port = address.rpartition(":")
+            address = self._tunnels[host, int(port)].address_of(peer)
         try:
-            self._sockets.dial(peer, route.address, route.key)
+            self._sockets.dial(peer, address, route.key)
         except ConfigError as error:  # not final, as it may publish another address
             worker.membership.on_refusal(peer, str(error), final=False)
             return False
         return True
+
+    def _close_tunnel_to(self, peer: int) -> None:
+        for tunnels in self._tunnels.values():
+            tunnels.forget(peer)
 
     def uses_relay(self, peer: int) -> bool:
         """Return whether the latest connection to a peer is through a relay. If it is closed, the
@@ -273,9 +283,7 @@ class Connections:
         if endpoint.outside:
             direct.append(Route(endpoint.outside, key))
         places = sorted(self._tunnels, key=lambda place: self._relay_sort_key(place, peer))
-        relayed = [
-            Route(self._tunnels[place].address_of(peer), key, relayed=True) for place in places
-        ]
+        relayed = [Route(f"{host}:{port}", key, relayed=True) for host, port in places]
         if peer < spec.me:
             return [*direct, WAIT, *relayed]
         return [WAIT, *direct, *relayed]
@@ -290,6 +298,11 @@ class Connections:
         if not self._spec.here:
             return
         relays = self._endpoints.find_relays()
+        if not relays.places:  # the list could not be read
+            return
+        for place in self._tunnels.keys() - relays.places:
+            self._tunnels.pop(place).close()
+            del self._owners[place]
         for place, owners in zip(relays.places, relays.owners, strict=False):
             self._owners[place] = owners
             if place not in self._tunnels:

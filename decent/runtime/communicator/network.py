@@ -19,6 +19,7 @@ from decent.runtime.communicator.connections import ConnectionEvent, Connections
 from decent.runtime.shared.communicator_process import CommunicatorSpec
 from decent.runtime.shared.endpoints import Endpoint, Endpoints
 from decent.runtime.shared.shared_state import SharedState
+from decent.system.resources import allow_many_open_files
 from decent.transport.curve import CurveEncryption, new_keys, read_key_pair
 from decent.transport.shared import ArenaLocation, SharedPayloads, ValuesLocation
 from decent.transport.zeromq import ReceivedMessage, ZeroMQ
@@ -56,6 +57,8 @@ class Network:
         self._dtype = np.dtype(spec.dtype)
         self._chunk_bytes = spec.settings.limits.chunk * self._dtype.itemsize
         self._values_bytes = spec.values * self._dtype.itemsize
+        if spec.here:  # each peer and each relay takes several
+            allow_many_open_files()
         curve = None
         if spec.encrypt:
             keys = new_keys() if spec.key_file is None else read_key_pair(Path(spec.key_file))

@@ -26,7 +26,7 @@ ROUNDS = 5
 
 class Route(NamedTuple):
     """A way to a peer: its ZeroMQ address, and its public key if the run encrypts. Without an
-    address the peer is expected to connect."""
+    address the peer is expected to connect. A `relayed` one has the relay's HOST:PORT."""
 
     address: str
     key: str | None = None
