@@ -29,6 +29,7 @@ from decent.launcher.servers import (
     MachineMessage,
     Place,
     RendezvousConnections,
+    ServerConnection,
     parse_valid_addresses,
 )
 from decent.runtime.shared.endpoints import Relays
@@ -84,7 +85,7 @@ class RunFolderMirror:
         self._whole_statuses: dict[str, MachineMessage] = {}  # the latest, by machine
         self._status_versions: dict[str, int] = {}  # of the latest new status, by machine
         self._heard_in_run: set[str] = set()  # machines whose files are written
-        self._relays: dict[Place, str] = {}  # ids of the servers that have answered
+        self._relays: dict[Place, ServerConnection] = {}  # servers that have answered
         self._written_relays = Relays()
         self._sent: object = None
         self._status_s = 0.0
@@ -95,7 +96,7 @@ class RunFolderMirror:
 
     @property
     def machines(self) -> list[MembershipRecord]:
-        """All machines that have ever had a worker in this run, sorted by worker number."""
+        """All known machines that have had a worker in this run, sorted by worker number."""
         found = [each for each in (self.own.member, *self.roster.others) if each.workers]
         return sorted(
             found, key=lambda each: (each.workers, each.visits[0].first if each.visits else 0)
@@ -138,10 +139,12 @@ class RunFolderMirror:
             self.publish(now=True)
 
     def remote_copies_of(self, path: Path) -> list[str]:
-        """Return each other machine's copy of the worker file `path`, including outdated ones."""
-        worker = int(path.parent.name)
+        """Return the other machines' worker files with the name of `path`, even outdated ones.
+
+        They are those of all workers, because the last machine at one place may be forgotten.
+        """
         messages = self._messages.copy().values()
-        found = [(each.files or {}).get(worker, {}).get(path.name) for each in messages]
+        found = [files.get(path.name) for each in messages for files in (each.files or {}).values()]
         return [text for text in found if text]
 
     # what this machine sends
@@ -154,8 +157,10 @@ class RunFolderMirror:
     def _connect_to_peer_servers(self) -> None:
         """Try to connect to the rendezvous servers that the run's other machines host.
 
-        Absent machines may be tried too, as they may have returned.
+        Absent machines may be tried too, as they may have returned. Forgotten ones are given up.
         """
+        addresses = [address for each in self.roster.others for address in each.addresses]
+        self.servers.drop_links_except(parse_valid_addresses(addresses))
         candidates = [*self.roster.present]
         if self._only_present:
             absent = [each for each in self.roster.others if each.state not in (*ACTIVE, "removed")]
@@ -173,12 +178,13 @@ class RunFolderMirror:
         """Queue this machine's files and status for sending, if they changed or a status is due."""
         with self.lock:
             self.roster.advance(time.perf_counter())
+            self._drop_forgotten_machines()
             member = self.own.member
             present = self.roster.present
             all_train = all(each.state == "training" for each in (member, *present))
             self.servers.is_calm = all_train and len(present) >= FEW_MACHINES
             files, changing = self._published_files()
-            gone = [each for each in self.roster.others if each.state not in (*ACTIVE, "silent")]
+            gone = self.roster.absent
             before_us = [each for each in present if each.workers and each.workers < member.workers]
             reported = gone if len(before_us) < REPORTERS else []
             content = member.run, files, [(each.id, each.version) for each in reported]
@@ -198,6 +204,14 @@ class RunFolderMirror:
                 write_machines(self._folder.path, self.machines)
             self._list_relays()
 
+    def _drop_forgotten_machines(self) -> None:
+        known = {each.id for each in self.roster.others}
+        self._heard_in_run &= known
+        self.servers.drop_statuses_except(known)
+        for by_machine in (self._messages, self._whole_statuses, self._status_versions):
+            for id in by_machine.keys() - known:
+                del by_machine[id]
+
     def _published_files(self) -> tuple[Files, Files]:
         """Return our workers' files: those that rarely change, and those that often do."""
         lasting: Files = {worker: {} for worker in self.servers.workers}
@@ -212,10 +226,20 @@ class RunFolderMirror:
         return lasting, changing
 
     def _list_relays(self) -> None:
-        """Tell the workers of this machine of the relays: all servers that have answered."""
-        self._relays |= {link.place: link.server for link in self.servers.active_links}
+        """Tell the workers of this machine of the relays: the servers that have answered.
+
+        That of another machine is dropped a while after the last news of that machine.
+        """
+        roster = self.roster
+        recent = {each.server for each in roster.others if roster.has_recent_news_of(each)}
+        self._relays = {
+            place: link
+            for place, link in self._relays.items()
+            if link.rank < 0 or link.server in recent
+        }
+        self._relays |= {link.place: link for link in self.servers.active_links}
         workers = {each.server: tuple(each.workers) for each in self.machines if each.server}
-        owners = tuple(workers.get(server, ()) for server in self._relays.values())
+        owners = tuple(workers.get(link.server, ()) for link in self._relays.values())
         relays = Relays(tuple(self._relays), self._token, owners)
         if relays != self._written_relays:
             write_secret(self._folder.relays, msgspec.json.encode(relays))

@@ -19,7 +19,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -123,6 +123,14 @@ class ServerConnection:
         self.base = None
         self.documents.clear()
 
+    def disconnect(self) -> None:
+        """Close the client's sockets and threads. The next request opens them again."""
+        if self.client is not None:
+            with self.lock:
+                if self.client is not None:
+                    self.client.close()
+                    self.client = None
+
 
 class RendezvousConnections:
     """Sends and receives this machine's messages through all rendezvous servers of a run.
@@ -191,6 +199,21 @@ class RendezvousConnections:
                 self._threads[place] = thread
                 thread.start()
 
+    def drop_links_except(self, places: Collection[Place]) -> None:
+        """Stop trying other machines' servers that are not in use, unless they are at `places`."""
+        with self._lock:
+            for place, link in self._links.copy().items():
+                if link.rank >= 0 and not link.is_used and place not in places:
+                    del self._links[place]
+                    self._threads.pop(place, None)
+
+    def drop_statuses_except(self, machines: Collection[str]) -> None:
+        """Forget the whole statuses of all machines but those with these ids."""
+        for link in self._links.copy().values():
+            for key, base in link.their_bases.copy().items():
+                if base.id not in machines:
+                    link.their_bases.pop(key, None)
+
     def close(self, leaving: Leaving = "") -> None:
         """Disconnect from all rendezvous servers.
 
@@ -200,18 +223,18 @@ class RendezvousConnections:
         for link in self.active_links if leaving else []:
             self.exchange(link, leaving)
         for link in self._links.copy().values():
-            if link.client is not None:
-                with link.lock:
-                    link.client.close()
-                    link.client = None
+            link.disconnect()
 
     def _sync_loop(self, link: ServerConnection) -> None:
-        wait_s = 0.0
-        while not self._closing.wait(wait_s):
+        wait_s: float | None = 0.0
+        while wait_s is not None and not self._closing.wait(wait_s):
             wait_s = self._sync_once(link)
 
-    def _sync_once(self, link: ServerConnection) -> float:
-        """Sync with a server if it is needed, and return the time until the next call."""
+    def _sync_once(self, link: ServerConnection) -> float | None:
+        """Sync with a server if it is needed; return the time until the next call, if any."""
+        if self._links.get(link.place) is not link:
+            link.disconnect()
+            return None
         if not (link.is_used or self._should_use_link(link)):
             return BACKUP_S
         if self._may_skip(link):
@@ -220,6 +243,8 @@ class RendezvousConnections:
             link.failures = 0
             return self.sync_s if link in self.active_links[:1] else BACKUP_S
         link.failures += 1
+        if link.failures == ATTEMPTS:
+            link.disconnect()
         return SEARCH_S if link.server or link.failures < ATTEMPTS else LONG_SEARCH_S
 
     def _may_skip(self, link: ServerConnection) -> bool:
@@ -403,7 +428,8 @@ class RendezvousConnections:
             self._on_message(message, are_new)
             if message is not None and message.files is None:
                 base = message.sender
-                kept = {key: each for key, each in link.their_bases.items() if each.id != base.id}
+                bases = link.their_bases.copy()
+                kept = {key: each for key, each in bases.items() if each.id != base.id}
                 link.their_bases = kept | {short_status.key_of(base): base}
         for sealed in response.short_statuses:
             packed = unseal_short(sealed, self._name, self._token) or b""

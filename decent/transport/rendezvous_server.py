@@ -45,6 +45,11 @@ MAX_RUNS = 1000
 """runs that a server stores; the oldest are removed first"""
 ALIVE_S = 3.0
 """after this time without a request, the workers of a machine count as gone"""
+AWAY_S = 60.0
+"""After this time without a request, a machine has to send and read everything again, because the
+server and the other machines may forget it."""
+MOST_AWAY = 16
+"""of so many machines that are away, the texts are kept"""
 ANSWER_S = 2.0
 """how long a client waits for an answer"""
 PAGE_BYTES = 12_000
@@ -120,6 +125,7 @@ class _Run:
         self._short_statuses: dict[str, tuple[int, bytes]] = {}  # likewise
         self._locations: dict[int, tuple[str, float]] = {}  # of workers, and until when it is valid
         self._long_answers: dict[str, tuple[int, bool]] = {}  # by machine: `since`, and if in pages
+        self._asked_s: dict[str, float] = {}  # by machine, the latest last
 
     def answer(self, request: Request) -> Response:
         now_s = time.perf_counter()
@@ -131,11 +137,18 @@ class _Run:
         until_s = {"": now_s + ALIVE_S, "free": 0.0, "ended": math.inf}[request.leaving]
         for worker in request.workers:
             self._locations[worker] = request.location, until_s
+        machine = request.location.removesuffix(STATUS)
+        was_away = now_s > self._asked_s.pop(machine, -math.inf) + AWAY_S
+        self._asked_s[machine] = now_s
+        if was_away:
+            self._forget_old_machines(now_s)
+            if 0 < request.since <= self.count and not request.leaving:
+                return Response(self.run, 0, [])  # as after a restart of the server
         if request.text:
             self.count += 1
             self._texts[request.location] = self.count, request.text
             self._short_statuses.pop(request.location, None)
-        own_status = request.location.removesuffix(STATUS) + STATUS
+        own_status = machine + STATUS
         if request.short_status:
             self.count += 1
             self._short_statuses[own_status] = self.count, request.short_status
@@ -152,6 +165,18 @@ class _Run:
         ]
         response.status_count, _ = self._texts.get(own_status, (0, ""))
         return response
+
+    def _forget_old_machines(self, now_s: float) -> None:
+        """Drop the texts of machines that have been away longest, unless they have results."""
+        ended = {location for location, until_s in self._locations.values() if until_s == math.inf}
+        away = [each for each, at_s in self._asked_s.items() if now_s > at_s + AWAY_S]
+        with_texts = [each for each in away if each in self._texts and each not in ended]
+        for machine in {*away} - ended - {*with_texts[-MOST_AWAY:]}:
+            del self._asked_s[machine]
+            self._long_answers.pop(machine, None)
+            self._short_statuses.pop(machine + STATUS, None)
+            self._texts.pop(machine + STATUS, None)
+            self._texts.pop(machine, None)
 
     def _next_page_of_records(
         self, request: Request, new: list[tuple[int, str]]

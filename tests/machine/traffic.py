@@ -21,7 +21,7 @@ from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import msgspec
 
@@ -42,6 +42,7 @@ FRAME_BYTES = 17
 TOKEN = "token"
 RUN = "0123456789abcdef"
 PORT = 29400
+Work = Callable[[], float | None]
 
 
 class Server(RendezvousServer):
@@ -76,12 +77,15 @@ def _record(number: int, is_late: bool) -> MembershipRecord:
 class Host:
     """A machine with a server, whose one worker makes four steps a second while it trains."""
 
-    def __init__(self, network: Network, number: int) -> None:
+    def __init__(self, network: Network, number: int, first: int = 0) -> None:
+        """`first` is the number of the host that it is told to meet the others at."""
         self.network = network
         self.number = number
         self.is_on = True
         self.state = "training"
         self.server = Server(f"{number:08x}")
+        self.clients = 0
+        """how many connections to servers it has open"""
         self._steps = 0
         self.own = OwnMachine(_record(number, network.is_late))
         self.member = self.own.member
@@ -94,25 +98,31 @@ class Host:
             each.state = "left"
         self.roster = Roster(network.now_s, former)
         self.folder = RunFolder(network.folder / str(number))
-        write_stored(self.folder.worker(number).terms, network.terms)
         with patch.object(mirror, "machine_and_folder_id", lambda _: f"{number:60}"):
             self.mirror = mirror.RunFolderMirror(
                 "run", TOKEN, self.folder.path, self.own, self.roster
             )
         self.servers = self.mirror.servers
-        self.servers.workers = (number,)
         self.servers.run = RUN
         self.servers.start_sync_thread = self._connect
+        self._begin()
         network.repeat(self, self._work)
-        self._connect(("host-0", PORT))
+        self._connect((f"host-{first}", PORT))
         self._connect((f"host-{number}", PORT))
+
+    def _begin(self) -> None:
+        self._take_place(self.number)
+
+    def _take_place(self, worker: int) -> None:
+        self.servers.workers = (worker,)
+        write_stored(self.folder.worker(worker).terms, self.network.terms)
 
     def view_of(self, other: Host) -> MembershipRecord | None:
         return next((each for each in self.roster.others if each.id == other.member.id), None)
 
     def _work(self) -> float:
         self._steps += 1
-        status: Any = {"worker": self.number, "pid": 1, "state": self.state}
+        status: Any = {"worker": self.member.workers[0], "pid": 1, "state": self.state}
         if self.state == "training":
             loss = self.network.random.random()
             status |= {"step": self.member.step + 1, "own_steps": self._steps, "loss": loss}
@@ -123,15 +133,22 @@ class Host:
         return servers.SYNC_S
 
     def _connect(self, place: servers.Place, rank: int = -1) -> None:
-        link = self.servers.link_to(place)
-        if link.client is None:
+        if place not in self.servers._threads:
+            self.servers._threads[place] = None
+            link = self.servers.link_to(place)
             link.rank = rank
-            link.client = SimpleNamespace(ask=partial(self._ask, int(place[0].split("-")[1])))
             self.network.repeat(self, partial(self.servers._sync_once, link))
 
-    def _ask(self, number: int, request: Request) -> Response | None:
-        other = self.network.hosts[number]
-        if not other.is_on:
+    def open_client(self, name: str) -> SimpleNamespace:
+        self.clients += 1
+        return SimpleNamespace(ask=partial(self._ask, name), close=self._close_client)
+
+    def _close_client(self) -> None:
+        self.clients -= 1
+
+    def _ask(self, name: str, request: Request) -> Response | None:
+        other = self.network.find(name)
+        if other is None:
             return None
         request = msgspec.structs.replace(request, version=versions.OWN).signed(TOKEN)
         asked = msgspec.msgpack.encode(request)
@@ -152,17 +169,26 @@ class Network:
         self.terms = msgspec.to_builtins(LaunchSettings.of(configs.load(None, []), [0]))
         self.now_s = 1.0
         self.hosts: list[Host] = []
+        self.working: Host
         self.sent: Counter[Host] = Counter()
         self.random = random.Random(0)
-        self._events: list[tuple[float, int, Host, Callable[[], float]]] = []
+        self._events: list[tuple[float, int, Host, Work]] = []
         self._order = count()
 
     def add_host(self) -> Host:
         self.hosts.append(Host(self, len(self.hosts)))
         return self.hosts[-1]
 
-    def repeat(self, host: Host, work: Callable[[], float], wait_s: float = 0.0) -> None:
-        """Call `work` again and again, as a thread would. It returns the length of its pause."""
+    def find(self, name: str) -> Host | None:
+        """Return the host with this name, if it is on."""
+        found = (each for each in self.hosts if each.is_on and name == f"host-{each.number}")
+        return next(found, None)
+
+    def threads_of(self, host: Host) -> int:
+        return sum(owner is host for _, _, owner, _ in self._events)
+
+    def repeat(self, host: Host, work: Work, wait_s: float = 0.0) -> None:
+        """Call `work` again and again, as a thread would. It returns its pause, or None to end."""
         at_s = self.now_s + wait_s + self.random.uniform(0, 0.01)
         heapq.heappush(self._events, (at_s, next(self._order), host, work))
 
@@ -176,7 +202,12 @@ class Network:
         end_s = self.now_s + seconds
         while self._events[0][0] < end_s:
             self.now_s, _, host, work = heapq.heappop(self._events)
-            self.repeat(host, work, work() if host.is_on else 1.0)
+            if host not in self.hosts:
+                continue
+            self.working = host
+            wait_s = work() if host.is_on else 1.0
+            if wait_s is not None:
+                self.repeat(host, work, wait_s)
         self.now_s = end_s
 
     def busiest_mbps(self, seconds: float) -> float:
@@ -211,7 +242,11 @@ def training(machines: int, is_late: bool = False) -> Iterator[Network]:
         for module in (mirror, servers, rendezvous_server):
             stack.enter_context(patch.object(module, "time", clock))
         stack.enter_context(patch.object(versions, "perf_counter", clock.perf_counter))
-        stack.enter_context(patch.object(servers, "accepts_connections", Mock(return_value=True)))
+        stand_ins = {
+            "accepts_connections": lambda place: network.find(place[0]) is not None,
+            "RendezvousClient": lambda name, *_: network.working.open_client(name),
+        }
+        stack.enter_context(patch.multiple(servers, **stand_ins))
         for _ in range(machines):
             network.add_host()
             network.pass_time(1 / machines)
