@@ -13,6 +13,7 @@ import gc
 import os
 import re
 import shutil
+import stat
 from contextlib import suppress
 from io import TextIOWrapper
 from pathlib import Path
@@ -75,7 +76,7 @@ class ResumedLogs:
 
     def mute(self) -> None:
         """Drop what the script writes to the logs that it has open."""
-        for file in _open_text_files():
+        for file in open_files(TextIOWrapper):
             if isinstance(file.name, str) and not file.readable() and file not in self._muted:
                 path = Path(file.name).resolve()
                 is_same = path.is_file() and os.path.samestat(os.fstat(file.fileno()), path.stat())
@@ -86,7 +87,7 @@ class ResumedLogs:
     def unmute(self) -> None:
         """Let the open logs go on in their real files, which must not be hidden any more."""
         opened_later = {str(own): path for own, path in hidden.files_below(self._worker.hidden)}
-        for file in _open_text_files():
+        for file in open_files(TextIOWrapper):
             if path := self._muted.get(file) or opened_later.get(file.name):
                 if not path.exists() and file not in self._muted:
                     file.flush()
@@ -103,13 +104,14 @@ def _header_of(log: Path) -> bytes:
     return b"" if re.search(rb"(?<![\w@])\d", line) else line
 
 
-def _open_text_files() -> list[TextIOWrapper]:
-    """Return the text files that this process has open for writing."""
+def open_files(*kinds: type) -> list[Any]:
+    """Return the files of these `kinds` that this process has open for writing."""
     found = []
     for each in gc.get_objects():
-        if type(each) is TextIOWrapper:
-            with suppress(ValueError):  # it is closed, or has no descriptor
-                if each.writable() and each.fileno() > 2:
+        if type(each) in kinds:
+            with suppress(ValueError, OSError):  # it is closed, or has no descriptor
+                is_on_disk = stat.S_ISREG(os.fstat(each.fileno()).st_mode)
+                if is_on_disk and each.writable() and each.fileno() > 2:
                     found.append(each)
     return found
 

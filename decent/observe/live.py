@@ -436,7 +436,7 @@ class SpeedMeter:
         training = {
             each.get("worker", each.get("name")): each
             for each in statuses
-            if each.get("state") == "training"
+            if each.get("state") == "training" and not each.get("catching_up")
         }
         self._seen = {name: self._seen.get(name, deque()) for name in training}
         rates = [

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -160,7 +161,7 @@ def rows_of_logs(folder: Path) -> dict[str, list[str]]:
 
 
 def test_a_resumed_script_keeps_each_row_of_its_logs(project: Project) -> None:
-    both = Comparison(project, press_ctrl_c_at(37) + LOGGING)
+    both = Comparison(project, press_ctrl_c_at(37) + LOGGING, sys.executable)  # which flushes
     both.run_alone()
     process = both.together.folder / "process.txt"
     earlier = []

@@ -34,7 +34,7 @@ PATCHED = {
         "torch": "save",
         "torch:OutOfMemoryError": "__init__",
         "torch._dynamo:OptimizedModule": "__call__",
-        "torch.amp:GradScaler": "step scale",
+        "torch.amp:GradScaler": "step scale update",
         "torch.autograd": "backward grad",
         "torch.distributed": "init_process_group",
         "torch.nn:Module": "train state_dict load_state_dict",

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset, RandomSampler
+from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler
 
 from decent.learning.fingerprint import fingerprint
 from decent.runtime.attached.losses.tracker import LossTracker
@@ -250,6 +250,16 @@ class LoaderTracker:
     def trains_on(self, loader: Any) -> bool:
         """Return whether the latest iteration over `loader` is used for training."""
         return next((each.trains for each in self._passes[::-1] if each.loader is loader), False)
+
+    def is_for_tests(self, loader: DataLoader[Any]) -> bool:
+        """Return whether a pass over `loader` begins a test that reads its data in order."""
+        is_plain = type(loader) is DataLoader and not loader.persistent_workers
+        sampler = getattr(loader.batch_sampler, "sampler", None)
+        if not is_plain or type(sampler) is not SequentialSampler or id(loader) in self._starting:
+            return False
+        trains = any(each.dataset is loader.dataset for each in self._sources.values())
+        may_train = torch.is_grad_enabled() and (self.steps is None or any(self.steps.mode))
+        return not (trains or may_train)
 
     @property
     def awaits_training(self) -> bool:

@@ -1,6 +1,6 @@
 """Make the steps cheap through which a script passes while it catches up.
 
-Its model stands still meanwhile. So a test gets the outputs that the same inputs have had before,
+Its model stands still meanwhile. So a test gets the batches and the outputs that it has had before,
 which are the true ones. A training step, which has no effect, gets the output of the first such
 step, and gradients of zero. Batch norm keeps its statistics.
 """
@@ -8,19 +8,23 @@ step, and gradients of zero. Batch norm keeps its statistics.
 from __future__ import annotations
 
 import threading
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
+from copy import deepcopy
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
+from torch.utils._pytree import TreeSpec, tree_flatten, tree_leaves, tree_unflatten
+from torch.utils.data import DataLoader
 
 from decent.model.memory import digest_tensors, has_storage
+from decent.runtime.attached.loaders import WITHOUT_PROCESSES
+from decent.runtime.attached.random_numbers import GENERATORS
 
-ROOM = 1 << 28
-"""bytes for the outputs of tests"""
+ROOM = 1 << 29
+"""bytes for the batches and outputs of tests"""
 PLAIN = str, int, float, type(None)
 
 
@@ -46,6 +50,7 @@ class RepeatedSteps:
         self._learnable = learnable
         self._original: Any = None
         self._modules = WeakKeyDictionary[nn.Module, _Module]()
+        self._batches = WeakKeyDictionary[Any, list[Any]]()
         self._gradients: list[tuple[Tensor, Tensor]] | None = None
         self._thread: int | None = None  # None during a call
         self._bytes = 0
@@ -81,6 +86,7 @@ class RepeatedSteps:
         self.is_quick = False
         self._original = self._thread = self._gradients = None
         self._modules.clear()
+        self._batches.clear()
         self._bytes = 0
 
     def give_gradients(self) -> None:
@@ -93,6 +99,34 @@ class RepeatedSteps:
             ]
         for parameter, zeros in self._gradients:
             parameter.grad = zeros
+
+    def test_batches(self, loader: DataLoader[Any], begin: Callable[[], Any]) -> Iterator[Any]:
+        """Return an iterator over a test's `loader`, for which `begin` creates the real one."""
+        if loader not in self._batches:
+            return self._keeping_batches(loader, begin())
+        own = {name: vars(loader)[name] for name in WITHOUT_PROCESSES}
+        vars(loader).update(WITHOUT_PROCESSES)
+        try:
+            begin()  # for the random number that it draws
+        finally:
+            vars(loader).update(own)
+        return map(deepcopy, self._batches[loader])
+
+    def _keeping_batches(self, loader: DataLoader[Any], batches: Iterator[Any]) -> Iterator[Any]:
+        numbers = _random_states()
+        kept: list[Any] | None = []
+        size = 0
+        for batch in batches:
+            leaves = tree_leaves(batch)
+            size += sum(each.nbytes for each in leaves if isinstance(each, Tensor))
+            if kept is not None and _are_plain(leaves) and self._bytes + size < ROOM:
+                kept.append(deepcopy(batch))
+            else:
+                kept = None
+            yield batch
+        if kept is not None and self.is_quick and numbers == _random_states():
+            self._batches[loader] = kept
+            self._bytes += size
 
     def _call(self, module: nn.Module, arguments: Any, options: Any) -> Any:
         if module not in self._modules:
@@ -140,8 +174,7 @@ class RepeatedSteps:
         if not trains:
             tensors = [each for each in leaves if isinstance(each, Tensor)]
             self._bytes += sum(each.nbytes for each in tensors)
-            is_plain = all(isinstance(each, (Tensor, *PLAIN)) for each in leaves)
-            if self._bytes > ROOM or not is_plain or any(each.requires_grad for each in tensors):
+            if self._bytes > ROOM or not _are_plain(leaves):
                 return
         copies = [
             each.detach().clone().requires_grad_(each.requires_grad)
@@ -150,6 +183,17 @@ class RepeatedSteps:
             for each in leaves
         ]
         known.outputs[key] = copies, structure
+
+
+def _are_plain(values: Sequence[Any]) -> bool:
+    """Return whether these are numbers, texts, and tensors that need no gradients."""
+    return all(
+        not e.requires_grad if isinstance(e, Tensor) else isinstance(e, PLAIN) for e in values
+    )
+
+
+def _random_states() -> list[int]:
+    return [each.digest(each.get_state()) for each in GENERATORS]
 
 
 @contextmanager

@@ -14,6 +14,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from multiprocessing import util
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
@@ -406,7 +407,10 @@ class ScriptObserver:
         self.turns.announce_data_prepared()
         if here().asked_for_rank:
             self._choose_seed()
-        return self.loaders.iterate(start, loader)
+        begin = partial(self.loaders.iterate, start, loader)
+        if self.training is not None and self.repeats_quickly and self.loaders.is_for_tests(loader):
+            return self.training.repeated.test_batches(loader, begin)
+        return begin()
 
     def _on_pass_end(self, may_wait: bool) -> None:
         if self.training is not None and self._is_call_from_script:

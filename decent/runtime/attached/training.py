@@ -51,6 +51,8 @@ from decent.worker.wire.messages import NOT_YET, Job, Offer, StepFacts, Tenure
 
 SHOW_S = 0.5
 """between two estimates of the speed-up"""
+LOOK_S = 0.05
+"""While a worker catches up, it only counts its steps for so long, and then looks at the run."""
 DIGEST_EVERY = 16
 """steps between two looks at the data of a script without a loader"""
 ROUND_STEPS = 50
@@ -99,6 +101,7 @@ class ScriptTraining:
         self._norm: GradientNorm | None = None  # once the script clips
         self._data_digest = 0  # of a recent step without a loader
         self._is_saved = False  # since the latest step
+        self._only_counts = False  # the present step
         self._own_batches = 1.0  # the share of the present step's batches
         self._slice = WHOLE  # of those
         self._pass_end = 0  # the step at which the latest pass is to end, if that is known
@@ -243,6 +246,8 @@ class ScriptTraining:
             self.flush()
             if may_wait and not self._trains_alone:
                 self.load_averaged_model(saves=False, is_likely=False)
+            if self._only_counts:
+                self._numbers.notice_use(self.step)
             self._numbers.leave_pass(self.step)
 
     # the steps
@@ -273,6 +278,10 @@ class ScriptTraining:
 
     def before_step(self) -> None:
         """Prepare the model for a step of an optimizer."""
+        is_early = self.repeats(self.step + 1) and not self.is_over
+        self._only_counts = is_early and time.perf_counter() < self._stepped_s + LOOK_S
+        if self._only_counts:
+            return
         self._follow_restore(begins_pass=False)
         if self._meetings is not None and not self.is_merged:
             self._meetings.before_step()
@@ -303,8 +312,13 @@ class ScriptTraining:
         if self.is_merged:
             self._loaders.on_step()
             return
-        has_trained = not self.skips_current_step
         has_pass_ended = self._loaders.on_step()
+        if self._only_counts:
+            self._positions.step += 1
+            if has_pass_ended:
+                self.on_pass_end(may_wait=True)
+            return
+        has_trained = not self.skips_current_step
         share, loss = self._time_step(loss)
         self.gradient_factor = 1.0
         self._is_saved = False
@@ -383,7 +397,7 @@ class ScriptTraining:
 
     def on_other_optimizer_step(self) -> None:
         """Note a step of a further optimizer, which belongs to the step that was counted last."""
-        if self._meetings is not None and not self.is_merged:
+        if self._meetings is not None and not (self.is_merged or self._only_counts):
             self._meetings.after_step(self.step)
 
     def _start_timing(self) -> None:

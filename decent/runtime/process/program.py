@@ -3,7 +3,8 @@ notebook, or a command that a package has installed.
 
 A worker is a fork of a server process, in which Python itself runs no program. So this module does
 what Python does around one: the script is the module `__main__` until the process ends, an error
-goes to `sys.excepthook`, and at the end threads are awaited before the functions of `atexit` run.
+goes to `sys.excepthook`, and at the end threads are awaited, the functions of `atexit` run, and
+open files are flushed.
 """
 
 from __future__ import annotations
@@ -14,12 +15,15 @@ import multiprocessing
 import runpy
 import sys
 import threading
+from contextlib import suppress
 from importlib import import_module
 from importlib.machinery import SourceFileLoader
+from io import BufferedRandom, BufferedWriter, TextIOWrapper
 from multiprocessing import process
 from pathlib import Path
 from types import ModuleType
 
+from decent.files.script_logs import open_files
 from decent.inputs.notebook import is_notebook
 from decent.inputs.script import Script, find_command
 from decent.runtime.process.notebook.cells import run_notebook
@@ -79,7 +83,7 @@ def show_error(error: BaseException) -> None:
 
 
 def end_program(stop: StopSignalHandler) -> None:
-    """Wait for the threads of the script, and call the functions of `atexit`.
+    """Wait for the threads of the script, call the functions of `atexit`, and flush its files.
 
     After a request to `stop`, wait only for the thread that trains.
     """
@@ -90,3 +94,6 @@ def end_program(stop: StopSignalHandler) -> None:
         if stop.leave:
             stop.wait_for_trainer()
         atexit._run_exitfuncs()
+        for file in open_files(TextIOWrapper, BufferedWriter, BufferedRandom):
+            with suppress(OSError):
+                file.flush()
