@@ -18,7 +18,10 @@ from stored_tables import Row, store_rows  # noqa: E402
 
 from decent.files.outputs import new_name  # noqa: E402
 
-PARTS = "growing", "returning", "slow", "forty", "soak", "failures", "traces", "large"
+PARTS = (
+    *("growing", "returning", "outliving"),
+    *("slow", "forty", "soak", "failures", "traces", "large"),
+)
 
 
 def measure(part: str, traces: Sequence[Path], home: Path) -> Iterator[Row]:
@@ -30,6 +33,10 @@ def measure(part: str, traces: Sequence[Path], home: Path) -> Iterator[Row]:
         import returning
 
         yield from returning.compare_all(home)
+    elif part == "outliving":
+        import outliving
+
+        yield from outliving.compare_all(home)
     elif part == "large":
         import large
 

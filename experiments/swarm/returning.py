@@ -9,30 +9,21 @@ per cent. So they also expect four at the end, and exit with an error that names
 
 from __future__ import annotations
 
-import json
-import os
-import secrets
-import shutil
 import signal
-import subprocess
-import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
-from typing import Any
 
 import student
 import torch
+from fleet import Fleet, run_script
 from race import uplinks
 from race.cells import Uplink
 from stored_tables import Row
 
-from decent.dev.testbed import Testbed
 from decent.dev.testbed.hosts import run_tool
-from decent.files.run_folder import RunFolder
 
 METHODS = {"gossip": ["--averaging", "gossip"], "default": []}
 SEEDS = 0, 1, 2
@@ -53,7 +44,6 @@ THROTTLE_STEP = student.STEPS - 8
 """From this step on, the host that will die has a slow uplink, so the last mean takes seconds."""
 THROTTLE = "tbf rate 100kbit burst 2000 limit 20000"
 LONGEST_RUN_S = 240.0
-POLL_S = 0.1
 
 
 @dataclass
@@ -102,14 +92,7 @@ def compare(method: str, seed: int, home: Path) -> Row:
 
 def run_alone(seed: int, folder: Path) -> float:
     """Return the loss of the script under plain Python, without sleeps."""
-    folder.mkdir(parents=True)
-    subprocess.run(
-        [sys.executable, SCRIPT, str(seed)],
-        cwd=folder,
-        env=os.environ | {"OMP_NUM_THREADS": "1", "SAMPLE_S": "0"},
-        check=True,
-        capture_output=True,
-    )
+    run_script([SCRIPT], folder, str(seed))
     return _held_out_loss(torch.load(folder / student.SAVED), seed)
 
 
@@ -117,15 +100,16 @@ def run_hosts(method: str, seed: int, home: Path, returns: bool) -> Outcome:
     """Make one run with all faults. The sleeper is woken only if it `returns`."""
     victim = seed
     with uplinks.emulate(HOSTS, Uplink(MBPS)) as bed:
-        fleet = Fleet(bed, home)
-        fleet.start([*METHODS[method], SCRIPT.name, str(seed)])
+        fleet = Fleet(bed, home, [SCRIPT], SAMPLE_S, LONGEST_RUN_S)
+        for host in range(HOSTS):
+            fleet.start(host, ["-n", str(HOSTS), *METHODS[method], SCRIPT.name, str(seed)])
         fleet.wait_until(lambda: min(fleet.steps()) >= SLEEP_STEP)
         fleet.halt(SLEEPER, signal.SIGSTOP)
         fleet.wait_for_step(WAKE_STEP)
         if returns:
             fleet.wake(SLEEPER)
         fleet.wait_for_step(SPLIT_STEP)
-        fleet.split(SPLIT_S)
+        fleet.split(SPLIT_OFF, SPLIT_S)
         healed_at_step = max(fleet.steps())
         if healed_at_step >= THROTTLE_STEP:
             raise RuntimeError(f"the training ended before the split healed: see {home}")
@@ -153,99 +137,6 @@ def run_hosts(method: str, seed: int, home: Path, returns: bool) -> Outcome:
         has_merged_again=any("merging without" in each.read_text() for each in traces),
         command_s=command_s,
     )
-
-
-class Fleet:
-    """The hosts of one run, each with a folder in `home`. The file faults.txt logs their faults."""
-
-    def __init__(self, bed: Testbed, home: Path) -> None:
-        self.folders = [home / f"host-{me}" for me in range(HOSTS)]
-        self.awake = {*range(HOSTS)}
-        self._bed = bed
-        self._home = home
-        self._began_s = time.monotonic()
-        self._processes: list[subprocess.Popen[str]] = []
-        self._steps = [0] * HOSTS
-
-    def start(self, arguments: list[str]) -> None:
-        """Give every host the same command, which ends with these `arguments`."""
-        command = [sys.executable, "-m", "decent", "worker", "-n", str(HOSTS)]
-        command += ["--rendezvous", f"{{first}}:{uplinks.RENDEZVOUS_PORT}", "--name", "host-{me}"]
-        command += ["-o", "run", *arguments]
-        environment = os.environ | {
-            "DECENT_TOKEN": secrets.token_hex(16),
-            "OMP_NUM_THREADS": "1",
-            "SAMPLE_S": str(SAMPLE_S),
-        }
-        for me, folder in enumerate(self.folders):
-            folder.mkdir(parents=True)
-            shutil.copy(SCRIPT, folder)
-            with (folder / "output.txt").open("w") as log:
-                options = {"cwd": folder, "env": environment, "stdout": log, "stderr": log}
-                self._processes.append(self._bed.start(me, command, **options))
-
-    # faults
-
-    def halt(self, host: int, number: signal.Signals) -> None:
-        """Take a host's link down, so that its peers get no notice, and stop or kill it."""
-        self.note(f"host {host} gets {number.name}")
-        run_tool(f"ip -n {self._bed.names[host]} link set eth0 down")
-        self._signal(host, number)
-        self.awake.remove(host)
-
-    def wake(self, host: int) -> None:
-        run_tool(f"ip -n {self._bed.names[host]} link set eth0 up")
-        self._signal(host, signal.SIGCONT)
-        self.awake.add(host)
-        self.note(f"host {host} wakes")
-
-    def split(self, seconds: float) -> None:
-        """Move the hosts `SPLIT_OFF` to a bridge of their own for so many seconds."""
-        ip = f"ip -n {self._bed.names[0].removesuffix('-0')}-net -batch -"
-        run_tool(ip, ["link add island up type bridge"])
-        run_tool(ip, [f"link set host{me} master island" for me in SPLIT_OFF])
-        self.note("the network splits")
-        time.sleep(seconds)
-        run_tool(ip, [f"link set host{me} master bridge" for me in SPLIT_OFF])
-        self.note("the network heals")
-
-    def _signal(self, host: int, number: signal.Signals) -> None:
-        for process in run_tool(f"ip netns pids {self._bed.names[host]}").split():
-            with suppress(ProcessLookupError):
-                os.kill(int(process), number)
-
-    # progress
-
-    def steps(self) -> list[int]:
-        """Return the latest known step of each host that is awake."""
-        for me in self.awake:
-            self._steps[me] = _status(self.folders[me]).get("step", self._steps[me])
-        return [self._steps[me] for me in sorted(self.awake)]
-
-    def exit_codes(self) -> list[int | None]:
-        return [self._processes[me].poll() for me in sorted(self.awake)]
-
-    def elapsed_s(self) -> float:
-        return time.monotonic() - self._began_s
-
-    def wait_for_step(self, step: int) -> None:
-        self.wait_until(lambda: max(self.steps()) >= step)
-
-    def wait_until(self, is_done: Callable[[], bool]) -> None:
-        while not is_done():
-            if self.elapsed_s() > LONGEST_RUN_S:
-                raise RuntimeError(f"a host has failed, or the run hangs: see {self._home}")
-            time.sleep(POLL_S)
-
-    def note(self, event: str) -> None:
-        with (self._home / "faults.txt").open("a") as log:
-            print(f"{self.elapsed_s():.1f} s, steps {self.steps()}: {event}", file=log)
-
-
-def _status(folder: Path) -> dict[str, Any]:
-    with suppress(FileNotFoundError, IndexError):
-        return json.loads(RunFolder(folder / "run").status.read_text())["workers"][0]
-    return {}
 
 
 def _held_out_loss(state: dict[str, torch.Tensor], seed: int) -> float:
