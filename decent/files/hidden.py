@@ -252,7 +252,7 @@ def written_files(run: Path, workers: Sequence[WorkerFolder] = ()) -> dict[Path,
     """Return the sizes of the files of the script, at these `workers` or all, without caches."""
     overlay = Overlay(run, run, wait=lambda: None)
     sizes: dict[Path, int] = {}
-    for path in _noted_paths(workers or RunFolder(run).existing_workers()):
+    for path in noted_paths(workers or RunFolder(run).existing_workers()):
         is_cache = overlay.place(path) is path
         if not is_cache:
             with suppress(OSError):
@@ -261,7 +261,8 @@ def written_files(run: Path, workers: Sequence[WorkerFolder] = ()) -> dict[Path,
     return sizes
 
 
-def _noted_paths(workers: Iterable[WorkerFolder]) -> Iterator[Path]:
+def noted_paths(workers: Iterable[WorkerFolder]) -> Iterator[Path]:
+    """Yield the paths that the workers' scripts have written. "**" stands for a folder's files."""
     for worker in workers:
         with suppress(OSError):
             for line in {*worker.written.read_bytes().splitlines()}:

@@ -12,6 +12,7 @@ from anyone, so the code that it would run has to be named (see `trust`).
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import re
 import secrets
@@ -28,9 +29,10 @@ from decent.compat.run import with_script
 from decent.config import NAMED, PLACES, Config, Strict
 from decent.errors import ConfigError, DamagedFile
 from decent.files import digests
+from decent.files.hidden import noted_paths
 from decent.files.machines import read_machines
 from decent.files.run_folder import RunFolder
-from decent.files.writing import read_json, write_json
+from decent.files.writing import read_json, write_atomic, write_json
 from decent.inputs import toml, trust
 from decent.inputs.script import NONE, Script
 from decent.launcher.machine.stored import best_cut, checkpoints_in_cut
@@ -179,6 +181,7 @@ class RunRecord(Strict, frozen=True):
                 f"{out}: another process has resumed this run in the meantime",
                 remedy="resume a run from one place only",
             )
+        _follow_copied_files(out)
         configs.write_config(config, out)
         self.write(out)
         files = RunFolder(out)
@@ -271,13 +274,39 @@ def with_local_script(out: Path, config: Config) -> Config:
         return config
     candidates = [Path(stored), Path(PureWindowsPath(stored).name)]  # which knows both separators
     if began_at := _location_at_start(out):
-        with suppress(ValueError):  # they were on two drives
-            candidates.insert(0, out.resolve() / os.path.relpath(stored, began_at[0]))
+        candidates.insert(0, _copied_along(Path(stored), began_at[0], out))
     local = next(filter(Path.is_file, candidates), None)
     if local is None:
         return config
     script = msgspec.structs.replace(config.script, file=str(local.resolve()))
     return msgspec.structs.replace(config, script=script)
+
+
+def _copied_along(path: Path, former: str, out: Path) -> Path:
+    """Return where `path` is if it was copied along with the folder `former`, which is now `out`.
+
+    Otherwise return `path`.
+    """
+    with suppress(ValueError):  # they were on two drives
+        moved = Path(os.path.normpath(out.resolve() / os.path.relpath(path, former)))
+        if (moved.parent if moved.name == "**" else moved).exists():
+            return moved
+    return path
+
+
+def _follow_copied_files(out: Path) -> None:
+    """If `out` is a copy, update its lists of the script's files, by which logs are continued."""
+    with suppress(OSError, DamagedFile):
+        began_at = _location_at_start(out)
+        if began_at is None or began_at == folder_identity(out):
+            return
+        for worker in RunFolder(out).existing_workers():
+            if worker.written.is_file():
+                paths = [_copied_along(path, began_at[0], out) for path in noted_paths([worker])]
+                lines = "".join(f"{json.dumps(str(path))}\n" for path in paths)
+                write_atomic(worker.written, lines.encode())
+            if worker.first_step.is_file():
+                os.utime(worker.first_step, (0, 0))  # a copy may have lost the files' times
 
 
 def without_former_addresses(out: Path) -> list[str]:

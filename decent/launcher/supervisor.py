@@ -235,7 +235,7 @@ class Supervisor:
             "limits": process.limits,
         }
         hidden.clear(process.folder.hidden)
-        if span is not None and process is self.processes[0]:
+        if (span is not None or rejoins) and process is self.processes[0]:
             script_logs.back_up(self.out, process.folder)
         process.child = Child(entry.main, assignment, self._environment)
         process.reported_s = time.perf_counter()

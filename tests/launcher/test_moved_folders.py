@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
 import re
 import shutil
@@ -17,7 +18,7 @@ from decent import execution
 from decent.cli.options import RunOptions
 from decent.cli.run import plan_to_join, plan_to_resume
 from decent.errors import ConfigError, UntrustedCode
-from decent.files import digests
+from decent.files import digests, script_logs
 from decent.files.machines import MembershipRecord, write_machines
 from decent.files.run_folder import RunFolder
 from decent.files.writing import folder_lock, read_json, write_json
@@ -165,6 +166,27 @@ def test_a_copy_resumes_with_its_own_script_and_addresses(copy: Path) -> None:
         assert (config.script.file, config.runtime.announce) == (file, "")
         assert config.runtime.host == "127.0.0.1"
         prepare_resume(out, workers=1).prepare_folder(out, config, [1])
+
+
+@pytest.mark.parametrize("noted", ["logs/loss.csv", "logs/**"])
+def test_the_logs_of_a_copy_are_continued(copy: Path, tmp_path: Path, noted: str) -> None:
+    worker = RunFolder(copy / "run").worker(1)
+    logs = [copy / "logs" / "loss.csv", tmp_path / "outside.csv"]
+    logs[0].parent.mkdir()
+    for log in logs:
+        log.write_text("earlier rows")
+        os.utime(log, (1, 1))  # it was copied before the next file
+    worker.first_step.touch()
+    paths = tmp_path / "old" / noted, logs[1]
+    worker.written.write_text("".join(f"{json.dumps(str(each))}\n" for each in paths))
+
+    config = plan_to_join(None, options_in(copy), script_in(copy), [1]).config
+    RunRecord.new(config, copy / "run").prepare_folder(copy / "run", config, [1])
+    script_logs.back_up(copy / "run", worker)
+    for log in logs:
+        log.write_text("")
+    script_logs.restore(worker)
+    assert [each.read_text() for each in logs] == ["earlier rows"] * 2
 
 
 SCRIPT = """
