@@ -11,11 +11,11 @@ import re
 import shutil
 import signal
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
 import plateau
-import stopping
 import student
 import torch
 from fleet import Fleet, run_script
@@ -35,6 +35,8 @@ ALL_DIE_AT = 0.7
 HOSTS = 2 + len(REPLACED_AT) + 2
 FIRST_STEPS = 10
 """after which a newcomer counts as training"""
+TUNED = "tuned"
+"""the folder in which the Trainer saves"""
 MBPS = 200.0
 LONGEST_RUN_S = 1200.0
 BEST_ELSEWHERE = re.compile(r"The best is (\S+) on the machines")
@@ -61,19 +63,27 @@ def compare_all(home: Path) -> Iterator[Row]:
         yield from compare(job, home / job.files[0].stem)
 
 
-def compare(job: Job, home: Path) -> Iterator[Row]:
-    """Yield rows for the script alone, for two hosts without faults, and for hosts with them."""
-    alone = job.judge(home / "alone", run_script(job.files, home / "alone"))
-    yield {"script": job.name, "run": "alone", **alone}
-    calm = run_hosts(job, home / "calm", has_faults=False)
-    yield {"script": job.name, "run": "without faults", **calm}
-    faulty = run_hosts(job, home / "faults", has_faults=True)
-    ratio = faulty["held-out loss"] / calm["held-out loss"]
-    yield {"script": job.name, "run": "with faults", **faulty, "ratio": ratio}
+def compare(job: Job, home: Path) -> list[Row]:
+    """Return rows for the script alone, and for hosts without and with faults.
+
+    The runs mostly sleep, so they are made at the same time.
+    """
+    with ThreadPoolExecutor() as pool:
+        runs = {
+            "without faults": pool.submit(run_hosts, job, home / "calm", has_faults=False),
+            "with faults": pool.submit(run_hosts, job, home / "faults", has_faults=True),
+        }
+        output = run_script(job.files, home / "alone")
+    rows = [{"run": "alone", **job.judge(home / "alone", output)}]
+    for name, run in runs.items():
+        folder, row = run.result()
+        rows.append({"run": name, **job.judge(folder, (folder / "output.txt").read_text()), **row})
+    rows[2]["ratio"] = rows[2]["held-out loss"] / rows[1]["held-out loss"]
+    return [{"script": job.name, **row} for row in rows]
 
 
-def run_hosts(job: Job, home: Path, has_faults: bool) -> Row:
-    """Make one run, and describe the result of the host that has joined last."""
+def run_hosts(job: Job, home: Path, has_faults: bool) -> tuple[Path, Row]:
+    """Make one run. Return the folder of the host that has joined last, and the run's figures."""
     arguments = ["--averaging", "gossip", job.files[0].name]
     row: Row = {}
     with uplinks.emulate(HOSTS, Uplink(MBPS)) as bed:
@@ -86,8 +96,7 @@ def run_hosts(job: Job, home: Path, has_faults: bool) -> Row:
         fleet.wait_until(lambda: None not in fleet.exit_codes())
         fleet.note("all have ended")
     folders = [fleet.folders[me] for me in sorted(fleet.awake)]
-    return {
-        **job.judge(folders[-1], (folders[-1] / "output.txt").read_text()),
+    return folders[-1], {
         "different saved models": len({(each / job.saved).read_bytes() for each in folders}),
         "exit codes": ", ".join(map(str, fleet.exit_codes())),
         "command, s": round(fleet.elapsed_s()),
@@ -157,7 +166,7 @@ def _judge_loop(folder: Path, output: str) -> Row:
 
 def _judge_trainer(folder: Path, output: str) -> Row:
     """Judge the saved model. If the output names a better one, look for it on all hosts."""
-    state = json.loads((folder / stopping.SAVED / "trainer_state.json").read_text())
+    state = json.loads((folder / TUNED / "trainer_state.json").read_text())
     best = f"loaded, of step {state['best_global_step']}"
     if named := BEST_ELSEWHERE.search(" ".join(output.split())):
         found = sorted(folder.parent.glob(f"host-*/{named[1]}"))
@@ -167,7 +176,7 @@ def _judge_trainer(folder: Path, output: str) -> Row:
     elif not state["best_model_checkpoint"]:
         best = "none"
     return {
-        "held-out loss": held_out_loss(folder / stopping.SAVED),
+        "held-out loss": held_out_loss(folder / TUNED),
         "its best model": best,
         "end": f"step {state['global_step']}",
     }
@@ -175,19 +184,19 @@ def _judge_trainer(folder: Path, output: str) -> Row:
 
 JOBS = (
     Job(
+        "Trainer",
+        [Path(__file__).with_name("stopping.py"), Path(trainer_script.__file__)],
+        steps=340,
+        sample_s=0.15,
+        saved=f"{TUNED}/model.safetensors",
+        judge=_judge_trainer,
+    ),
+    Job(
         "plain loop",
         [Path(plateau.__file__), Path(student.__file__)],
         steps=plateau.EPOCHS * student.EPOCH_STEPS,
         sample_s=0.002,
         saved=plateau.LAST,
         judge=_judge_loop,
-    ),
-    Job(
-        "Trainer",
-        [Path(stopping.__file__), Path(trainer_script.__file__)],
-        steps=340,
-        sample_s=0.15,
-        saved=f"{stopping.SAVED}/model.safetensors",
-        judge=_judge_trainer,
     ),
 )
