@@ -38,7 +38,7 @@ FIRST_STEPS = 10
 TUNED = "tuned"
 """the folder in which the Trainer saves"""
 MBPS = 200.0
-LONGEST_RUN_S = 1200.0
+LONGEST_RUN_S = 3600.0
 BEST_ELSEWHERE = re.compile(r"The best is (\S+) on the machines")
 
 
