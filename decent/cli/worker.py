@@ -109,12 +109,15 @@ def worker(
             given["out"] = stack.enter_context(folder)
         own = RunOptions(**given)
         target, script = config_and_script(targets, module, ctx.meta[SCRIPT_ARGUMENTS])
+        former = () if place else former_workers(resume or own.out)
         if not place:
             own = replace(own, joins=True)
-            place = former_workers(resume or own.out)
+            place = former
             if not resume:
                 place, own = _with_size_of_run(place, own, target, script, meeting, token, stack)
-        share = AssignedWorkers(place, meeting, token, interface, may_start_over=resume is None)
+        share = AssignedWorkers(
+            place, meeting, token, interface, may_start_over=resume is None, are_former=bool(former)
+        )
         if resume:
             plan = run.plan_to_resume(resume, own)
         else:

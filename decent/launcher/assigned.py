@@ -8,6 +8,7 @@ summary of the whole run, and an exit code that tells whether all of it succeede
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -18,12 +19,12 @@ from decent.errors import ConfigError
 from decent.files.records import Outcome
 from decent.files.run_folder import RunFolder
 from decent.files.writing import folder_lock
-from decent.launcher import driver, supervisor
+from decent.launcher import driver, stored_models, supervisor
 from decent.launcher.agreement import SettingsMatchCheck
 from decent.launcher.capacity import workers_for_gpus
-from decent.launcher.friends.newcomer import claim_workers
+from decent.launcher.friends.newcomer import claim_workers, finding_run, reclaim_workers
 from decent.launcher.machine.setup import MachineSetup
-from decent.launcher.machine.succession import next_run_name
+from decent.launcher.machine.succession import is_trained_further, next_run_name, trained_steps_of
 from decent.launcher.rendezvous import (
     Rendezvous,
     RendezvousAddress,
@@ -62,7 +63,8 @@ class AssignedWorkers:
     `token` is a secret that all machines of the run share. `host` is the address or network
     interface at which others reach this machine; by default it is found out. `may_start_over`: an
     interrupted run of which no machine has a checkpoint begins from scratch, in the same folder.
-    Without `workers`, the machine takes free numbers.
+    Without `workers`, the machine takes free numbers. So it does if they `are_former` ones, which
+    only its folder names, and another machine has them now.
     """
 
     workers: tuple[int, ...]
@@ -70,6 +72,7 @@ class AssignedWorkers:
     token: str = ""
     host: str | None = None
     may_start_over: bool = False
+    are_former: bool = False
 
     def launch(
         self, config: Config, out: Path, *, on_status: supervisor.OnStatus = lambda statuses: None
@@ -83,16 +86,38 @@ class AssignedWorkers:
                 )
         config = self._with_reachable_host(config, topology)
         out.mkdir(parents=True, exist_ok=True)
-        with folder_lock(out):
+        with folder_lock(out), ExitStack() as stack:
             workers = self.workers
-            if not workers:
+            if not workers or (self.are_former and self._are_taken(config, out, stack)):
                 wanted = (
                     workers_for_gpus(config.runtime.gpus_per_worker) if config.script.is_set else 1
                 )
                 workers = claim_workers(self.rendezvous, self.token, config, out, wanted)
+                for former in self.workers:  # the folder becomes that of a new machine
+                    stored_models.set_aside(out, former)
+                    RunFolder(out).machines.unlink(missing_ok=True)
             is_founder = max(workers) < topology.n
             own = replace(self, workers=workers, may_start_over=self.may_start_over and is_founder)
             return own._launch(config, topology.n, out, on_status)
+
+    def _are_taken(self, config: Config, out: Path, stack: ExitStack) -> bool:
+        """Return whether another machine runs these workers, as one with a copy of `out` may.
+
+        Raises ConfigError if the model in `out` is the newest, which only they can continue.
+        """
+        meeting = self.rendezvous, self.token, config.runtime
+        has_begun = stack.enter_context(finding_run(*meeting)) is not None
+        others = reclaim_workers(*meeting, out, self.workers) if has_begun else []
+        if not others:
+            return False
+        own = driver.own_machine(config, out)
+        own.mark_waiting(driver.read_models(config, out, self.workers), may_start_over=False)
+        if is_trained_further(trained_steps_of(own.member), max(map(trained_steps_of, others))):
+            raise ConfigError(
+                f"{out} has the newest model, but another machine runs worker {self.workers[0]}",
+                remedy="stop that machine, and start it again after this one",
+            )
+        return True
 
     def _launch(
         self, config: Config, workers: int, out: Path, on_status: supervisor.OnStatus

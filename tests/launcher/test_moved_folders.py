@@ -277,7 +277,10 @@ def test_a_copy_of_the_second_machines_folder_continues_the_run(
     until(lambda: any(span.since > cut for span in files.spans()), "a checkpoint")
     fleet.kill()
     shutil.copytree(fleet.home / "b", fleet.home / "c", copy_function=shutil.copyfile)
-    shutil.rmtree(fleet.home / "b")
+    if again == "worker {}":  # the newcomer has the same folder
+        (fleet.home / "b").rename(fleet.home / "d")
+    else:
+        shutil.rmtree(fleet.home / "b")
 
     fleet.start("c", again.format(words, place=place))
     assert fleet.held("c", 1)[0] >= held - 2

@@ -17,12 +17,15 @@ from decent.cli.worker import _tell_of_default_size, _with_size_of_run
 from decent.config import Config, RuntimeTable
 from decent.errors import ConfigError
 from decent.inputs.script import Script
-from decent.launcher import rendezvous
+from decent.launcher import driver, rendezvous
 from decent.launcher.agreement import LaunchSettings, SettingsMatchCheck
+from decent.launcher.assigned import AssignedWorkers
 from decent.launcher.friends import newcomer
+from decent.launcher.machine.stored import StoredCheckpoints
 from decent.launcher.rendezvous import Rendezvous, RendezvousAddress
 from decent.transport import nat
 from decent.transport.rendezvous_server import RendezvousServer
+from launcher.test_resume import keep
 
 TWO = configs.load(None, ["workers=2"])
 
@@ -91,6 +94,37 @@ def test_a_lost_place_is_free_again(
     with member(relay, lost, tmp_path / "goes"), pytest.raises(ConfigError, match="all its 2"):
         newcomer.claim_workers(relay, "", TWO, tmp_path / "new", 1)
     assert newcomer.claim_workers(relay, "", TWO, tmp_path / "new", 1) == (lost,)
+
+
+@pytest.mark.parametrize(
+    ("running", "own_step", "expected"), [(0, 500, 1), (1, 50, 0), (1, 100, 0), (1, 500, None)]
+)
+def test_a_folder_whose_worker_is_taken_joins_unless_it_is_newer(
+    relay: RendezvousAddress,
+    tmp_path: Path,
+    stack: ExitStack,
+    monkeypatch: pytest.MonkeyPatch,
+    running: int,
+    own_step: int,
+    expected: int | None,
+) -> None:
+    other = stack.enter_context(member(relay, running, tmp_path / "other"))
+    other.mirror.own.member.trained = 100
+    other.mirror.publish(now=True)
+    other.sync()
+    out = tmp_path / "copy"
+    keep(out, 1, 1)
+    stored = StoredCheckpoints("run", {1: [(0, 1)]}, own_step)
+    monkeypatch.setattr(driver, "read_models", lambda *_: stored)
+    monkeypatch.setattr(AssignedWorkers, "_launch", lambda share, *_: share.workers)
+    share = AssignedWorkers((1,), relay, are_former=True)
+    if expected is None:
+        with pytest.raises(ConfigError, match="has the newest model"):
+            share.launch(TWO, out)
+    else:
+        assert share.launch(TWO, out) == (expected,)
+    [checkpoint] = out.rglob("*.npz")
+    assert checkpoint.is_relative_to(out / "earlier") == (expected == 0)
 
 
 @pytest.mark.parametrize(

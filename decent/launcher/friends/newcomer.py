@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from secrets import token_hex
@@ -12,7 +12,7 @@ import msgspec
 
 from decent.config import Config, RuntimeTable
 from decent.errors import ConfigError, RuntimeFault
-from decent.files.machines import MembershipRecord
+from decent.files.machines import ACTIVE, MembershipRecord
 from decent.launcher.agreement import LaunchSettings
 from decent.launcher.mirror import machine_and_folder_id
 from decent.launcher.other_versions import TERMS
@@ -98,6 +98,20 @@ def claim_workers(
             f"the run at {address} has all its {config.places} workers", remedy=remedy
         )
     return tuple(sorted(claimed))
+
+
+def reclaim_workers(
+    address: RendezvousAddress, token: str, runtime: RuntimeTable, out: Path, workers: Sequence[int]
+) -> list[MembershipRecord]:
+    """Reserve the former `workers` of the folder `out`. If they are taken, return who trains."""
+    with closing(_Visit(address, token, machine_and_folder_id(out))) as visit:
+        visit.wait_for_run(runtime.start_s)
+        until_s = time.perf_counter() + 2 * ALIVE_S  # a machine that has just died still counts
+        while not visit.servers.claim_workers(workers):
+            if time.perf_counter() > until_s:
+                return [each for each in visit.machines.values() if each.state in ACTIVE]
+            time.sleep(SYNC_S)
+    return []
 
 
 class _Visit:
