@@ -33,7 +33,7 @@ REPLACED_AT = 0.1, 0.25, 0.4, 0.55
 """the shares of the steps after which the oldest host dies, if the other one trains by then"""
 ALL_DIE_AT = 0.7
 HOSTS = 2 + len(REPLACED_AT) + 2
-FIRST_STEPS = 10
+FIRST_STEPS = 5
 """after which a newcomer counts as training"""
 TUNED = "tuned"
 """the folder in which the Trainer saves"""
@@ -186,8 +186,8 @@ JOBS = (
     Job(
         "Trainer",
         [Path(__file__).with_name("stopping.py"), Path(trainer_script.__file__)],
-        steps=340,
-        sample_s=0.15,
+        steps=180,
+        sample_s=0.25,
         saved=f"{TUNED}/model.safetensors",
         judge=_judge_trainer,
     ),

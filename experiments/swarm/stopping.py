@@ -37,8 +37,8 @@ def main() -> None:
         per_device_train_batch_size=BATCH_SIZE,
         learning_rate=1e-4,
         eval_strategy="steps",
-        eval_steps=32,
-        save_steps=32,
+        eval_steps=25,
+        save_steps=25,
         save_total_limit=2,
         load_best_model_at_end=True,
         disable_tqdm=True,
@@ -47,8 +47,8 @@ def main() -> None:
     trainer = Trainer(
         model,
         arguments,
-        train_dataset=as_samples(samples, 2048),
-        eval_dataset=as_samples(held_out, 128),
+        train_dataset=as_samples(samples, 1024),
+        eval_dataset=as_samples(held_out, 64),
         callbacks=[EarlyStoppingCallback(early_stopping_patience=3)],
     )
     trainer.train()
