@@ -184,7 +184,7 @@ def launch(
     from decent.cli import run
     from decent.files.outputs import new_name
     from decent.inputs.host_list import parse_hosts
-    from decent.launcher import actors, launch, prepare_resume, slurm
+    from decent.launcher import actors, capacity, launch, prepare_resume, slurm
     from decent.launcher import hosts as remote
 
     if engine and (hosts or resume):
@@ -226,6 +226,8 @@ def launch(
     if resume is None:
         target, script = config_and_script(targets, module, ctx.meta[SCRIPT_ARGUMENTS])
         complete = own if engine else run.with_default_workers(target, own, script)
+        if engine == "slurm":  # each worker looks at its own folder, and may continue its run
+            complete = replace(own, out=None)
         plan = run.make_plan(target, complete, script, scripts=True)
         if own.workers is None and complete.workers == 1:
             click.echo(ONE_WORKER, err=True)
@@ -250,11 +252,13 @@ def launch(
     elif hosts:
         ctx.exit(remote.launch(machines, words, partial(click.echo, err=True)))
     elif engine == "slurm":
-        slurm.launch(plan.topology.n, runtime.fixed_threads, runtime.gpus_per_worker, words)
+        gpus = capacity.gpus_of_worker(plan.config)
+        slurm.launch(plan.topology.n, runtime.fixed_threads, gpus, words)
     elif engine == "ray":
         size = plan.topology.n, runtime.fixed_threads, runtime.gpus_per_worker, runtime.restarts
         ctx.exit(actors.launch(*size, words, click.echo))
     else:
+        capacity.check_gpus(plan.config)
         ctx.exit(run.execute_plan(plan, start, own, first_worker=first_worker))
 
 

@@ -20,6 +20,7 @@ from decent.cli.launch import (
     config_and_script,
 )
 from decent.cli.options import RunOptions
+from decent.files.outputs import new_name
 from decent.inputs.finder import included_folder
 
 PLAIN = re.compile(r"[\w@%+=:,./$-]+")
@@ -36,13 +37,15 @@ def template(
     """Print a file that starts this run on a CLUSTER, which is one of compose, kubernetes,
     skypilot, slurm and systemd.
 
-    The comments at its top say how to use it. Replace the words in capital letters.
+    The comments at its top say how to use it. Replace the words in capital letters. It asks for
+    GPUs, unless the run is a task on the CPU. Started again, it continues the same run.
 
     \b
       decent template slurm -n 8 train.py --epochs 3 > job.sh
       decent template kubernetes -n 8 train.py > job.yaml
     """
     from decent.cli import run
+    from decent.launcher.capacity import gpus_of_worker
 
     files = {path.stem: path for path in included_folder("launch").glob("clusters/*")}
     if cluster not in files:
@@ -53,21 +56,28 @@ def template(
     workers = plan.topology.n
     words = arguments_for_workers(ctx)
     words.remove(cluster)
-    # Clusters restart a failed job from the beginning. With a majority of the workers it succeeds.
-    command = ["decent", "worker", "--min-workers", str(workers // 2 + 1), *words]
+    # Clusters start a failed job again. With a majority of the workers it succeeds.
+    arguments = ["--min-workers", str(workers // 2 + 1), *words]
+    quote = COMMANDS.get(cluster, shlex.join)
+    gpus = gpus_of_worker(plan.config)
     values = {
         "workers": workers,
         "processors": plan.config.runtime.fixed_threads + 1,
-        "folder": str(Path.cwd()).replace("%", "%%"),  # only systemd's unit has these two
-        "python": _quote_for_systemd([sys.executable]),
+        "gpus": gpus,
+        "name": re.sub(r"[^\w.-]", "_", new_name(plan.name).name, flags=re.ASCII),
+        "folder": str(Path.cwd()).replace("%", "%%"),  # only systemd's unit has it
+        "python": quote([sys.executable]),
         "source": json.dumps(_source_checkout_path(), ensure_ascii=False),
         "words": shlex.join(words),
-        "command": COMMANDS.get(cluster, shlex.join)(command),
+        "arguments": quote(arguments),
     }
     for line in files[cluster].read_text("utf-8").splitlines():
+        if "{{gpus}}" in line and not gpus:
+            continue
         copies = workers if "{{worker}}" in line else 1
         for worker in range(copies):
-            click.echo(_fill_placeholders(line, {**values, "worker": worker}))
+            own = ",".join(map(str, range(worker * gpus, (worker + 1) * gpus)))
+            click.echo(_fill_placeholders(line, {**values, "worker": worker, "own_gpus": own}))
 
 
 def _source_checkout_path() -> str:
@@ -104,8 +114,8 @@ def _quote_for_systemd(words: Sequence[str]) -> str:
 
 
 def _quote_for_compose(words: Sequence[str]) -> str:
-    """Return a command as a YAML list, with `$` escaped for Docker Compose."""
-    return json.dumps(words, ensure_ascii=False).replace("$", "$$")
+    """Return words as the items of a YAML list, with `$` escaped for Docker Compose."""
+    return json.dumps(words, ensure_ascii=False)[1:-1].replace("$", "$$")
 
 
 def _quote_for_kubernetes(words: Sequence[str]) -> str:

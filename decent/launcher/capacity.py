@@ -59,13 +59,18 @@ def warn_of_shared_gpus(workers: int, gpus_per_worker: int) -> None:
         )
 
 
+def gpus_of_worker(config: Config) -> int:
+    """Return how many GPUs each worker may use. Of a script, decent cannot know if it will."""
+    may_use_gpu = config.script.is_set or config.runtime.device != "cpu"
+    return config.runtime.gpus_per_worker if may_use_gpu else 0
+
+
 def check_gpus(config: Config) -> None:
     """Raise ConfigError if the run may use a GPU on which torch fails.
 
     A build for other devices only gets a warning: the GPU may be a laptop's, and meant to be idle.
     """
-    may_use_gpu = config.script.is_set or config.runtime.device != "cpu"
-    problem = torch_build.try_gpus().problem if may_use_gpu else ""
+    problem = torch_build.try_gpus().problem if gpus_of_worker(config) else ""
     if torch_build.FOR_OTHER_DEVICES.search(problem):
         warnings.warn(f"training on the CPU, because {problem}", InputWarning, stacklevel=2)
     elif problem:

@@ -9,15 +9,17 @@ import secrets
 import socket
 import subprocess
 import sys
+import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NoReturn
 
-from decent.errors import ConfigError
+from decent.errors import ConfigError, InputWarning
 from decent.system import require_linux
 
 ANSWER_S = 20.0
-"""time limit of `scontrol`"""
+"""time limit of `scontrol` and `sinfo`"""
+NO_GPU = "the cluster has GPUs, but no worker gets its own. For that, set SLURM_GPUS_PER_TASK=1"
 
 
 def srun_command(
@@ -45,6 +47,9 @@ def launch(workers: int, threads: int, gpus: int, arguments: Sequence[str]) -> N
     a new one."""
     require_linux("--engine slurm")
     os.environ.setdefault("DECENT_TOKEN", secrets.token_urlsafe(24))
+    lacks_gpu = gpus == 1 and "SLURM_GPUS_PER_TASK" not in os.environ
+    if lacks_gpu and "gpu" in _answer_of("sinfo", "--noheader", "--format=%G"):
+        warnings.warn(NO_GPU, InputWarning, stacklevel=2)
     srun = srun_command(workers, threads, gpus, arguments, in_job="SLURM_JOB_ID" in os.environ)
     try:
         os.execvp(srun[0], srun)
@@ -66,10 +71,13 @@ def first_node(environment: Mapping[str, str]) -> str | None:
         socket.getaddrinfo(name, None)
         return name
     # DNS does not know the name, but Slurm may know its address.
-    with suppress(OSError, subprocess.TimeoutExpired):
-        command = ["scontrol", "show", "node", name]
-        node = subprocess.run(command, capture_output=True, text=True, timeout=ANSWER_S)
-        found = re.search(r"\bNodeAddr=(\S+)", node.stdout)
-        if found:
-            return found[1]
-    return name
+    found = re.search(r"\bNodeAddr=(\S+)", _answer_of("scontrol", "show", "node", name))
+    return found[1] if found else name
+
+
+def _answer_of(*command: str) -> str:
+    """Return the output of a command of Slurm; empty if it does not answer."""
+    try:
+        return subprocess.run(command, capture_output=True, text=True, timeout=ANSWER_S).stdout
+    except (OSError, subprocess.TimeoutExpired):
+        return ""

@@ -1,8 +1,9 @@
 # kubectl create secret generic decent --from-literal=token=$(decent keygen --token)
 # kubectl apply -f THIS FILE
 #
-# A pod for each worker. One that fails is made again, alone, and goes on with a neighbour's model.
-# Each leaves the merged model on YOUR-VOLUME, in a folder with its number. Needs Kubernetes 1.33.
+# A pod for each worker. One that fails or is evicted is made again, and continues the run.
+# Each has its checkpoints and the merged model on YOUR-VOLUME, in a folder with its number.
+# For a new run, write a new file. Needs Kubernetes 1.33.
 apiVersion: v1
 kind: Service
 metadata: { name: decent }
@@ -20,18 +21,23 @@ spec:
   parallelism: {{workers}}
   backoffLimitPerIndex: 5
   maxFailedIndexes: {{workers}}           # those that are left go on
+  podFailurePolicy:               # an eviction is not one of those failures
+    rules:
+      - { action: Ignore, onPodConditions: [{ type: DisruptionTarget, status: "True" }] }
   template:
     spec:
       subdomain: decent
       restartPolicy: Never
+      terminationGracePeriodSeconds: 90   # to end the step and write a checkpoint
       containers:
         - name: worker
-          image: YOUR-IMAGE       # build it yourself, with a clone of decent and what you train
+          image: YOUR-IMAGE       # build it with Python 3.11 or newer, a clone of decent and your code
           command: [bash, -c]
           args:
             - |
-              until getent hosts decent-0.decent; do sleep 1; done
-              exec {{command}}
+              # Pod 0 has no name before it runs, nor after it has ended.
+              timeout 600 bash -c 'until getent hosts decent-0.decent; do sleep 1; done'
+              exec decent worker -o runs/{{name}} {{arguments}}
           env:
             - { name: DECENT_WORKERS, value: "{{workers}}" }
             - { name: DECENT_RENDEZVOUS, value: "decent-0.decent:29400" }
@@ -42,7 +48,10 @@ spec:
                 fieldRef:
                   fieldPath: metadata.annotations['batch.kubernetes.io/job-completion-index']
           resources:
-            limits: { cpu: "2", memory: 4Gi }      # also: nvidia.com/gpu: 1
+            limits:
+              cpu: "{{processors}}"
+              memory: 4Gi         # raise it for a large model
+              nvidia.com/gpu: {{gpus}}   # or amd.com/gpu. Delete it for CPUs
           volumeMounts:
             - { name: runs, mountPath: /THE-FOLDER-THEY-BEGIN-IN/runs, subPathExpr: "$(POD_NUMBER)" }
             - { name: shared-memory, mountPath: /dev/shm }

@@ -13,15 +13,16 @@ from click.testing import CliRunner
 
 from decent.cli import main
 from decent.inputs.finder import included_folder
+from decent.launcher import supervisor
 
 yaml = pytest.importorskip("yaml")
 WORDS = ["digits", "--set", "steps=40"]
-WORKER = ["worker", "--min-workers", "2", *WORDS]
+ARGUMENTS = ["--min-workers", "2", *WORDS]
 """of three: a run has succeeded without one"""
 
 
-def template(cluster: str) -> str:
-    done = CliRunner().invoke(main, ["template", cluster, "-n", "3", *WORDS])
+def template(cluster: str, *words: str) -> str:
+    done = CliRunner().invoke(main, ["template", cluster, "-n", "3", *(words or WORDS)])
     assert done.exit_code == 0, done.output
     return done.stdout
 
@@ -49,13 +50,16 @@ def test_a_pod_for_each_worker() -> None:
 def test_a_service_for_each_worker() -> None:
     services = yaml.safe_load(template("compose"))["services"]
     assert [each["environment"]["DECENT_WORKER"] for each in services.values()] == ["0", "1", "2"]
-    assert {tuple(each["command"]) for each in services.values()} == {("decent", *WORKER)}
+    commands = [each["command"] for each in services.values()]
+    assert len({command.pop(3) for command in commands}) == 3
+    assert commands == [["decent", "worker", "-o", *ARGUMENTS]] * 3
 
 
 def test_nodes_of_skypilot_install_this_clone() -> None:
     task = yaml.safe_load(template("skypilot"))
-    [(there, here)] = task["file_mounts"].items()
-    assert task["setup"] == f"pip install {there}"
+    (there, here), (bucket, _) = task["file_mounts"].items()
+    assert f"pip install -c {there}/constraints.txt {there}\n" in task["setup"]
+    assert f" -o {bucket}/" in task["run"]
     assert Path(here) == Path(__file__).resolve().parents[2]
 
 
@@ -65,12 +69,46 @@ def test_without_a_clone_skypilot_needs_its_path(
     share = shutil.copytree(included_folder("launch"), tmp_path / "_share" / "launch")
     monkeypatch.setattr(sys.modules["decent.cli.template"], "included_folder", lambda _: share)
     mounted = yaml.safe_load(template("skypilot"))["file_mounts"]
-    assert [*mounted.values()] == ["/YOUR-CLONE-OF-DECENT"]
+    assert mounted["~/decent-source"] == "/YOUR-CLONE-OF-DECENT"
 
 
 def test_a_unit_for_any_worker() -> None:
-    started = rf"^ExecStart=/\S+ -m decent {shlex.join(WORKER)}$"
+    started = rf"^ExecStart=/\S+ -m decent worker -o runs/\S+-%i {shlex.join(ARGUMENTS)}$"
     assert re.search(started, template("systemd"), re.M)
+
+
+@pytest.mark.parametrize(
+    ("cluster", "request_"),
+    [
+        ("compose", "gpus: all +# {}"),
+        ("kubernetes", "nvidia.com/gpu: {}"),
+        ("skypilot", r"accelerators: \w+:{}"),
+        ("slurm", "#SBATCH --gpus-per-task={}"),
+    ],
+)
+def test_gpus_are_asked_for_unless_the_run_is_on_the_cpu(
+    cluster: str, request_: str, tmp_path: Path
+) -> None:
+    script = tmp_path / "a $cript.py"
+    script.touch()
+    for words, gpus in (
+        (["digits"], []),
+        (["digits", "--set", "runtime.device=auto"], ["1"]),
+        ([str(script)], ["1"]),
+        (["--gpus-per-worker", "2", str(script)], ["2"]),
+    ):
+        text = template(cluster, *words)
+        assert re.findall(request_.format(r"(\d+)"), text) == gpus
+        assert re.search(r'-o,? "?[/\w-]+/(digits|a__cript)-\d+-\d+', text)
+    if cluster == "compose":
+        assert re.findall(r'CUDA_VISIBLE_DEVICES: "(\S+)"', text) == ["0,1", "2,3", "4,5"]
+
+
+@pytest.mark.parametrize("cluster", ["compose", "kubernetes", "slurm", "systemd"])
+def test_a_stopped_worker_has_time_for_its_checkpoint(cluster: str) -> None:
+    pattern = r"(?:stop_grace_period: |GracePeriodSeconds: |TERM@|TimeoutStopSec=)(\d+)"
+    [seconds] = re.findall(pattern, template(cluster))
+    assert int(seconds) > supervisor.KEEP_S + supervisor.WRITE_S
 
 
 ODD_WORDS = [
@@ -132,4 +170,4 @@ def test_an_unknown_template() -> None:
 def test_the_kind_of_template_is_not_taken_for_a_command() -> None:
     done = CliRunner().invoke(main, ["template", "slurm", "digits", "-n", "3"])
     assert done.exit_code == 0, done.output
-    assert done.stdout.endswith("-n 3 digits\n")
+    assert re.search(r"-n 3 -o runs/\S+ digits\n$", done.stdout)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import socket
@@ -33,9 +34,10 @@ SlurmdPidFile={home}/%n.pid
 ProctrackType=proctrack/linuxproc
 TaskPlugin=task/none
 SelectType=select/cons_tres
+GresTypes=gpu
 SlurmdParameters=config_overrides
-NodeName=n1 NodeHostname={host} NodeAddr=127.0.0.1 Port={ports[1]} CPUs=4
-NodeName=n2 NodeHostname={host} NodeAddr=127.0.0.1 Port={ports[2]} CPUs=4
+NodeName=n1 NodeHostname={host} NodeAddr=127.0.0.1 Port={ports[1]} CPUs=4 Gres=gpu:2
+NodeName=n2 NodeHostname={host} NodeAddr=127.0.0.1 Port={ports[2]} CPUs=4 Gres=gpu:2
 PartitionName=all Nodes=ALL Default=YES State=UP
 """
 
@@ -55,6 +57,9 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
             each.close()
         text = CONFIGURATION.format(host=socket.gethostname(), home=home, ports=numbers)
         (Path(home) / "slurm.conf").write_text(text)
+        for number in range(2):  # stand-ins for the devices
+            (Path(home) / f"gpu{number}").symlink_to(os.devnull)
+        (Path(home) / "gres.conf").write_text(f"Name=gpu File={home}/gpu[0-1]\n")
         monkeypatch.setenv("SLURM_CONF", f"{home}/slurm.conf")
         for daemon in (
             ["munged", "-F", "--force", *(f"--{name}={home}/{name}" for name in own)],
@@ -94,3 +99,52 @@ def test_only_the_killed_worker_is_restarted(
     folders = [file.parent for file in tmp_path.glob("runs/*/merged.safetensors")]
     assert len(folders) == 3
     check_one_model("all", folders, 3)
+
+
+PREEMPTED = """
+import os, time, torch, decent
+
+print("GPU", os.environ["SLURMD_NODENAME"], os.environ["CUDA_VISIBLE_DEVICES"])
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+with decent.Gossip(model, optimizer) as gossip:
+    print("BEGINS AT", gossip.steps)
+    while True:
+        optimizer.zero_grad()
+        model(torch.randn(4, 2)).square().mean().backward()
+        optimizer.step()
+        gossip.step()
+        time.sleep(0.02)
+        if gossip.steps > 20:
+            open(f"trains-{decent.world().me}", "w").close()
+            if os.environ.get("SLURM_RESTART_COUNT"):
+                break
+"""
+
+
+@pytest.mark.real
+def test_each_worker_has_a_gpu_and_a_preempted_job_continues(
+    cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(PREEMPTED)
+    template = _said(sys.executable, "-m", "decent", "template", "slurm", "-n", "2", "train.py")
+    Path("job.sh").write_text(template)
+    job = _said("sbatch", "--parsable", "job.sh").strip()
+    try:
+        until(lambda: len([*tmp_path.glob("trains-*")]) == 2, "both workers train")
+        _said("scontrol", "requeue", job)
+        until(lambda: "PENDING" in _said("squeue", "-h", "-o", "%T"), "the job is queued again")
+        _said("scontrol", "update", f"JobId={job}", "StartTime=now")
+        until(lambda: not _said("squeue", "-h", "-j", job), "the job has ended")
+    finally:
+        _said("scancel", job)
+    output = Path(f"decent-{job}.log").read_text()
+    assert "JobState=COMPLETED" in _said("scontrol", "show", "job", job), output
+    assert "SLURM_GPUS_PER_TASK" not in output
+    logs = [file.read_text() for file in tmp_path.glob("runs/*/workers/*/log.txt")]
+    assert len({re.findall(r"^GPU (\w+ \d)$", log, re.MULTILINE)[0] for log in logs}) == 2
+    for log in logs:
+        first, second = map(int, re.findall(r"BEGINS AT (\d+)", log))
+        assert first == 0
+        assert second > 20
