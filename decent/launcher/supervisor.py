@@ -31,7 +31,7 @@ from decent.launcher.worker_process import ENDED, STARTING, UnseenPrograms, Work
 from decent.merge import sets
 from decent.runtime.process import entry
 from decent.runtime.shared.assignment import WorkerAssignment
-from decent.runtime.shared.endpoints import NOT_STARTED, Endpoint, Endpoints
+from decent.runtime.shared.endpoints import NOT_STARTED, SLOW_START, Endpoint, Endpoints
 from decent.runtime.shared.processes import stop_signals_as_interrupts
 from decent.system.channel import wait
 from decent.system.children import Child
@@ -264,6 +264,7 @@ class Supervisor:
             self._unseen.check()
             self._report_absent_workers()
             self._record_early_exits()
+            self._follow_late_workers()
             self._open_start_gate(control)
             self._end_workers_that_missed_the_merge()
             self._release_stopped_workers()
@@ -302,9 +303,26 @@ class Supervisor:
             for worker in others - {*started}:
                 endpoints.publish(worker, Endpoint(gone=NOT_STARTED))
 
+    def _follow_late_workers(self) -> None:
+        """Note workers that the others begin without, and end those that are no longer needed."""
+        endpoints = Endpoints(self.out)
+        is_merging = any(each.state == "merging" for each in self.processes)
+        for process in self.processes:
+            if process.state not in STARTING or process.phase > 1:
+                continue
+            if endpoints.find(process.worker).gone == SLOW_START:
+                process.is_late = True
+                process.rejoining = True
+            if process.is_late and (is_merging or self._is_worker_behind(process)):
+                process.child.kill()
+                process.child.join()
+                process.status["state"] = "left"
+                endpoints.publish(process.worker, Endpoint(gone=SLOW_START))
+
     def _open_start_gate(self, control: StartStopControl) -> None:
         """Let all workers begin to train at the same time, when the last one is ready."""
-        waiting = {process.state for process in self.processes} & {*STARTING}
+        awaited = [each for each in self.processes if each.state == "ready" or not each.is_late]
+        waiting = {process.state for process in awaited} & {*STARTING}
         if waiting != {"ready"}:
             return
         if self._ready_s is None:
@@ -542,6 +560,8 @@ class Supervisor:
     def _worker_result(self, process: WorkerProcess) -> WorkerResult:
         """Return a worker's result for the last training phase, or a stub if it sent none."""
         ended = "unsaid" if process.status.get("gossip") else "none"
+        if process.is_late and process.state == "left":
+            ended = "left"
         unreported: WorkerResult = {
             "id": process.worker,
             "steps": process.status["step"],

@@ -79,6 +79,8 @@ class WorkerProcess:
     """why it was last started again with other limits"""
     kept_s: float = 0.0
     """when it had saved its state after a signal; 0 if there was none"""
+    is_late: bool = False
+    """whether the others have begun while it was in its first step"""
 
     @property
     def state(self) -> str:

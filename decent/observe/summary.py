@@ -566,6 +566,8 @@ def _warn_if_trained_alone(results: list[WorkerResult]) -> list[str]:
 
 def _describe_departure(result: WorkerResult) -> str:
     """Describe when a worker left the run, and with which peers it exchanged before leaving."""
+    if not result["steps"]:
+        return f"worker {result['id']} took no part, because it had not finished its first step"
     text = f"worker {result['id']} left the run after {format_count(result['steps'], 'step')}"
     reached = result.get("left_to")
     if reached:

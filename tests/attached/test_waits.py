@@ -70,3 +70,65 @@ def test_a_stalled_main_process_is_awaited_and_named(
     both.check_saved_is_merged()
     assert IF_STUCK in run.log(1)
     assert STALLED.format(worker=0) not in run.summary["notices"]
+
+
+SLOW_FIRST_STEP = """
+from decent.runtime.attached import main_process
+main_process.PATIENCE_S = 0.0
+main_process.here().asked_for_rank.clear()  # toy reads its rank only for its notes
+slow_forward = toy.Sums.forward
+def forward(self, i, x, labels):
+    if toy.ME != 1 and count[0] == 6:
+        {meanwhile}
+    return slow_forward(self, i, x, labels)
+toy.Sums.forward = forward
+"""
+
+
+def with_slow_first_step(action: str, meanwhile: str = "pass", script: str = PLAIN) -> str:
+    """Return a script in which worker 1 runs `action` in its first step, and the others run
+    `meanwhile` in their seventh."""
+    stall = AT_BATCH.format(number=1, action=action)
+    return stall + IMPATIENT + SLOW_FIRST_STEP.format(meanwhile=meanwhile) + script
+
+
+@pytest.mark.long(unless=["gossip"])
+@pytest.mark.parametrize("averaging", ["gossip", "all"])
+def test_a_worker_with_a_slow_first_step_joins_later(project: Project, averaging: str) -> None:
+    script = with_slow_first_step(
+        "stall_until_logged(0, 'seventh step')",
+        "print('seventh step'); stall_until_logged(1, 'attached to')",
+    )
+    both = Comparison(project, script)
+    run = both.run_together(3, f"averaging={averaging}")
+    run.check_merged([0, 1, 2])
+    both.check_saved_is_merged()
+    assert "worker 1 is slow in its first step" in run.log(0)
+
+
+@pytest.mark.long(unless=["one-training"])
+@pytest.mark.parametrize(
+    "script", [PLAIN, TWO_STAGES.format(prepare="pass")], ids=["one-training", "two-trainings"]
+)
+def test_a_run_ends_without_a_worker_that_is_still_in_its_first_step(
+    project: Project, script: str
+) -> None:
+    both = Comparison(project, with_slow_first_step("time.sleep(1e6)", script=script))
+    run = both.run_together(3)
+    run.check_merged([0, 2])
+    assert any("worker 1 took no part" in each for each in run.summary["notices"])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("line", "settings"),
+    [("os.environ['RANK']", []), ("", ["work.data=private"]), ("", ["runtime.min_workers=3"])],
+)
+def test_a_slow_first_step_is_awaited_if_its_worker_is_needed(
+    project: Project, line: str, settings: list[str]
+) -> None:
+    action = "stall_until_logged(0, 'waiting for worker 1'); time.sleep(5)"
+    script = with_slow_first_step(action, script=line + PLAIN)
+    run = Comparison(project, script).run_together(3, *settings)
+    run.check_merged([0, 1, 2])
+    assert "is slow in its first step" not in run.log(0)

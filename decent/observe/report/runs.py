@@ -26,7 +26,7 @@ from decent.observe.traces import (
     find_exchanges,
     read_events,
 )
-from decent.runtime.shared.endpoints import LEFT_EARLY, NOT_STARTED, REMOVED
+from decent.runtime.shared.endpoints import LEFT_EARLY, NOT_STARTED, REMOVED, SLOW_START
 from decent.worker.peers.departure import LEFT
 
 READ = 32 << 20
@@ -185,6 +185,8 @@ def _read_timeline(folder: Path, me: int, most: int) -> Timeline:
 
 def _name_event(event: Event) -> str:
     """Return the label of a trace event. A peer that left or never started is not called dead."""
-    if event.what == "peer dead" and event.why in (NOT_STARTED, LEFT, LEFT_EARLY, REMOVED):
-        return "peer absent" if event.why == NOT_STARTED else "peer left"
+    if event.what == "peer dead" and event.why in (NOT_STARTED, SLOW_START):
+        return "peer absent"
+    if event.what == "peer dead" and event.why in (LEFT, LEFT_EARLY, REMOVED):
+        return "peer left"
     return event.what or event.event

@@ -7,6 +7,7 @@ for them, and they can wait for it later. Only worker 0 uploads, and logs to a t
 from __future__ import annotations
 
 import json
+import math
 import os
 import time
 from collections import Counter
@@ -16,7 +17,8 @@ from types import ModuleType
 from typing import Any
 
 from decent.files.run_folder import RunFolder
-from decent.runtime.shared.endpoints import Endpoints
+from decent.files.worker_log import say
+from decent.runtime.shared.endpoints import SLOW_START, Endpoint, Endpoints
 from decent.runtime.shared.imports import after_import
 from decent.runtime.shared.waiting import Reminder
 from decent.runtime.training_process import preparing
@@ -24,7 +26,10 @@ from decent.runtime.world import here
 
 PREPARED = "prepared"
 ARRIVED = "first step"
-"""names of the two moments in `prepared.json`"""
+DECIDED = "decided"
+"""names of moments in `prepared.json`. At the last, the main process has chosen who begins"""
+PATIENCE_S = 10.0
+"""Most workers wait so long for the first step of the rest, or as long as their own has taken."""
 POLL_S = 0.01
 TRACKERS_OFF = {"WANDB_MODE": "disabled", "COMET_START_ONLINE": "0", "CLEARML_OFFLINE_MODE": "1"}
 """environment variables that keep trackers from their servers"""
@@ -76,16 +81,27 @@ class LocalBarriers:
             self._is_prepared = True
             preparing.wait_for_milestone(first_local_worker(), PREPARED)
 
-    def wait_for_all(self) -> None:
-        """Wait until all workers of this machine have reached their first step."""
+    def wait_for_all(self, own_step_s: float | None) -> bool:
+        """Wait until the workers of this machine have made their first step, which took
+        `own_step_s` here. None waits for all. Return whether they have begun without this one."""
         world = here()
-        if ARRIVED not in self._said:
-            self.announce_data_prepared()
-            self._announce_once(ARRIVED)
-            for worker in (
-                () if world.rejoins or world.config.apart else world.here or range(world.n)
-            ):
-                preparing.wait_for_milestone(worker, ARRIVED)
+        if ARRIVED in self._said:
+            return False
+        self.announce_data_prepared()
+        self._announce_once(ARRIVED)
+        if world.folder is None or world.rejoins or world.config.apart:
+            self._announce_once(DECIDED)
+            return False
+        endpoints = Endpoints(world.folder)
+        if is_main() and own_step_s is not None:
+            for worker in _wait_for_most(max(PATIENCE_S, own_step_s)):
+                say(f"worker {worker} is slow in its first step, so the others begin without it")
+                endpoints.publish(worker, Endpoint(gone=SLOW_START))
+        self._announce_once(DECIDED)
+        preparing.wait_for_milestone(first_local_worker(), DECIDED)
+        for worker in world.here or range(world.n):
+            preparing.wait_for_milestone(worker, ARRIVED)
+        return endpoints.find(world.me).gone == SLOW_START
 
     def wait_for_main(self, name: str, is_worth_it: Callable[[int], bool]) -> None:
         """Wait until the machine's main process has reached the barrier `name`, or has ended.
@@ -111,6 +127,25 @@ class LocalBarriers:
                 reminder.remind(f"waiting for worker {first} to reach {name}")
                 world.report({})  # raises RuntimeFault if the launcher has ended
                 time.sleep(POLL_S)
+
+
+def _wait_for_most(patience_s: float) -> list[int]:
+    """Wait for the first step of most workers, and `patience_s` more. Return those still in it."""
+    world = here()
+    least = max(world.n // 2 + 1, world.config.runtime.min_workers or 0)
+    until_s = math.inf
+    with Reminder(world.me, world.report) as reminder:
+        while True:
+            arrived = [preparing.has_reached(worker, ARRIVED) for worker in range(world.n)]
+            missing = [worker for worker, each in enumerate(arrived) if each is None]
+            if not missing or time.perf_counter() > until_s:
+                return missing
+            have_begun = all(preparing.has_reached(worker, PREPARED) for worker in missing)
+            if have_begun and arrived.count(True) >= least:
+                until_s = min(until_s, time.perf_counter() + patience_s)
+            reminder.remind(f"waiting for worker {missing[0]} to prepare")
+            world.report({})  # raises RuntimeFault if the launcher has ended
+            time.sleep(preparing.POLL_S)
 
 
 def disable_uploads() -> None:

@@ -14,6 +14,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 from multiprocessing import util
 from typing import Any
@@ -201,7 +202,9 @@ class ScriptObserver:
         self._kinds = [(each.dtype, each.device) for each in learnable]
 
         arrived_s = time.perf_counter()
-        self.turns.wait_for_all()
+        own_step_s = arrived_s - (self.loaders.first_batch_s or arrived_s)
+        if self.turns.wait_for_all(own_step_s if is_new_run and self._may_lack_workers else None):
+            world = replace(world, rejoins=True)
         if self.loaders.first_batch_s is not None:  # the time of the first step is the worker's own
             self.loaders.first_batch_s += time.perf_counter() - arrived_s
         self._choose_seed()
@@ -226,6 +229,15 @@ class ScriptObserver:
         self._hide_writes(self.training.is_catching_up)
         atexit.register(self.on_exit)  # which so runs before `Gossip.close`
         util.Finalize(None, self.on_exit, exitpriority=0)  # if multiprocessing has started this
+
+    @property
+    def _may_lack_workers(self) -> bool:
+        """True if the run is on one machine, and any worker can do the work of another."""
+        world = here()
+        config = world.config
+        has_own_data = self.has_privacy or world.asked_for_rank or config.work.data == "private"
+        has_own_graph = "topology.name" not in config.defaulted  # which one worker may cut in two
+        return config.shares_progress and not (world.here or has_own_data or has_own_graph)
 
     def _hide_writes(self, is_hidden: bool) -> None:
         """Keep the main process's files as they are, or let the script write to them again."""

@@ -22,6 +22,7 @@ from decent.transport.shared import ArenaLocation
 MAX_BYTES = 1 << 16
 """how much of a file is read; ours are shorter"""
 NOT_STARTED = "it was not started"
+SLOW_START = "its first step took too long"
 REMOVED = "its machine was removed from the run"
 LEFT_EARLY = "it left before the merge"
 """reasons why a worker is gone which need not be faults"""

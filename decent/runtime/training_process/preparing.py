@@ -124,6 +124,13 @@ def wait_for_milestone(worker: int, moment: str) -> None:
         _wait_for_any_worker(world.folder, world, [worker], moment)
 
 
+def has_reached(worker: int, moment: str) -> bool | None:
+    """Return whether a worker of this machine has reached `moment`; None if it may yet do so."""
+    world = here()
+    assert world.folder is not None
+    return _has_succeeded(world.folder, worker, moment, len(world.phases))
+
+
 def has_worker_ended(worker: int) -> bool:
     """Return whether the script of another worker of this machine has ended."""
     world = here()
