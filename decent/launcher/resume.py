@@ -41,6 +41,7 @@ from decent.launcher.stored_models import read_stored
 from decent.merge import check_works_over_network
 from decent.runtime.shared import checkpoint_files
 from decent.runtime.shared.checkpoint_files import Checkpoints
+from decent.runtime.shared.endpoints import SLOW_START, Endpoints
 from decent.system.files import belongs_to_user
 from decent.topology import Topology
 from decent.worker import CheckpointSpan, consistent_cut
@@ -400,6 +401,7 @@ def prepare_resume(
             remedy="start a new run; decent launch --checkpoint-every N takes checkpoints",
         )
     missing = [worker for worker in range(run.workers) if worker not in spans]
+    missing = [worker for worker in missing if Endpoints(out).find(worker).gone != SLOW_START]
     if missing and not (restarts or run.apart or config.can_grow):
         raise ConfigError(
             "; ".join([*damaged, f"--resume {out}: {_describe_missing_checkpoints(missing)}"]),

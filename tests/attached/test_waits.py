@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 from real.runs import Project
 
@@ -132,3 +134,11 @@ def test_a_slow_first_step_is_awaited_if_its_worker_is_needed(
     run = Comparison(project, script).run_together(3, *settings)
     run.check_merged([0, 1, 2])
     assert "is slow in its first step" not in run.log(0)
+
+
+@pytest.mark.long
+def test_a_run_resumes_that_was_stopped_during_a_slow_first_step(project: Project) -> None:
+    once = "os.environ['NOTES'] + '/../stopped'"
+    stop = f"open({once}, 'w'); os.kill({os.getpid()}, signal.SIGINT); time.sleep(0.3)"
+    meanwhile = f"if toy.ME == 0 and not os.path.exists({once}): {stop}"
+    Comparison(project, with_slow_first_step("time.sleep(1e6)", meanwhile)).stop_and_resume(3)
