@@ -122,7 +122,6 @@ def launch_with_invitation(
     `command` are the words of this command line, for a repetition.
     """
     from decent.cli import run
-    from decent.cli.worker import with_method_that_grows
     from decent.launcher.capacity import check_gpus
     from decent.launcher.friends import folders, successors
     from decent.launcher.friends.data import OutgoingFiles
@@ -141,7 +140,7 @@ def launch_with_invitation(
     least = own.min_workers or workers
     own = replace(own, workers=workers + (invite.places or 1), min_workers=least)
     if terms.is_open:
-        own = with_method_that_grows(target, own, script)
+        own = run.with_method_that_grows(target, own, script)
     new = run.plan_to_join(target, own, script, range(workers))
     data = OutgoingFiles(invite.data, new.config.script.arguments)
     if terms.is_open and not new.config.can_grow:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import textwrap
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from os.path import isdir
@@ -22,7 +22,7 @@ from rich.console import Console
 from decent import config as configs
 from decent import execution, observe
 from decent.cli.options import RunOptions, Target, print_result
-from decent.errors import describe_exception
+from decent.errors import ConfigError, describe_exception
 from decent.execution import Engine, Plan, Result
 from decent.files.records import MethodNames, Status, Summary
 from decent.files.run_folder import RunFolder
@@ -92,6 +92,23 @@ def with_default_workers(target: Target, options: RunOptions, script: Script) ->
     if config.workers is not None or "topology.name" not in config.defaulted:
         return options
     return replace(options, workers=workers_for_gpus(config.runtime.gpus_per_worker))
+
+
+def configuration_of(target: Target, options: RunOptions, script: Script) -> configs.Config:
+    """Return the configuration of these options, without looking at a run folder."""
+    return make_plan(target, replace(options, out=None), script, scripts=True).config
+
+
+def with_method_that_grows(target: Target, options: RunOptions, script: Script) -> RunOptions:
+    """Return the options with gossip, unless the user's settings ask for another method."""
+    config = configuration_of(target, options, script)
+    is_unnamed = {"averaging", "schedule.name"} <= {*config.defaulted}
+    if is_unnamed and config.schedule.name == "continuous":
+        gossip = replace(options, averaging="gossip")
+        with suppress(ConfigError):  # a setting belongs to the default method
+            if configuration_of(target, gossip, script).can_grow:
+                return gossip
+    return options
 
 
 def plan_to_join(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,7 +15,6 @@ from decent.cli.launch import SCRIPT_ARGUMENTS, ScriptCommand, config_and_script
 from decent.cli.options import RunOptions
 
 if TYPE_CHECKING:
-    from decent.config import Config
     from decent.execution import Plan
     from decent.inputs.script import Script
     from decent.launcher.rendezvous import RendezvousAddress
@@ -60,13 +59,13 @@ def worker(
 
     Start this command on every machine, with the same configuration or script and the same N. Each
     machine gets the merged model. All need the same secret in the environment variable
-    DECENT_TOKEN; `decent keygen --token` makes one. Without --place and -n, a script begins on one
-    machine, averages by gossip, and further machines can join at any time.
+    DECENT_TOKEN; `decent keygen --token` makes one. With gossip, further machines can join at any
+    time, and need neither --place nor -n.
 
     \b
       decent worker --place 0 -n 2 --rendezvous 10.0.0.1:29400 train.py
       decent worker --place 1 -n 2 --rendezvous 10.0.0.1:29400 train.py
-      decent worker --rendezvous 10.0.0.1:29400 train.py
+      decent worker --averaging gossip --rendezvous 10.0.0.1:29400 train.py
     """
     from decent.cli import run
     from decent.launcher import hosts
@@ -139,51 +138,31 @@ def _with_size_of_run(
 ) -> tuple[tuple[int, ...], RunOptions]:
     """Return this machine's workers, if they are known, and its options with the run's size.
 
-    A script that was given no size begins on its first machine alone, with a method that can grow.
+    A gossip run that was given no size begins on its first machine alone. Its method need not be
+    named by a machine that joins or continues it.
     """
     from decent.cli import run
     from decent.launcher.friends import newcomer
     from decent.launcher.resume import read_configuration
 
-    config = _configuration(target, own, script)
+    config = run.configuration_of(target, own, script)
     size = None
+    is_growing = False
     if place and own.out:
         stored = read_configuration(own.out)
         size = stored.workers
-        should_grow = stored.can_grow
+        is_growing = stored.can_grow
     elif found := stack.enter_context(newcomer.finding_run(meeting, token, config.runtime)):
         size = int(found.settings["workers"])
-        should_grow = found.settings.get("averaging") == "gossip"
+        is_growing = found.settings.get("averaging") == "gossip"
     else:
         cards = run.with_default_workers(target, replace(own, workers=None), script).workers
         place = tuple(range(min(cards or 1, own.workers or cards or 1)))
-        should_grow = own.workers is None and cards is not None
-    if should_grow:
-        own = with_method_that_grows(target, own, script)
-    if own.workers is not None or not _configuration(target, own, script).can_grow:
+    if is_growing:
+        own = run.with_method_that_grows(target, own, script)
+    if own.workers is not None or not run.configuration_of(target, own, script).can_grow:
         return place, replace(own, workers=own.workers or size)
     return place, replace(own, workers=size or len(place) + 1, min_workers=own.min_workers or 1)
-
-
-def with_method_that_grows(target: options.Target, own: RunOptions, script: Script) -> RunOptions:
-    """Return the options with gossip, unless the user's settings ask for another method."""
-    from decent.errors import ConfigError
-
-    config = _configuration(target, own, script)
-    if config.schedule.name == "continuous" and {"averaging", "schedule.name"} <= {
-        *config.defaulted
-    }:
-        gossip = replace(own, averaging="gossip")
-        with suppress(ConfigError):  # a setting belongs to the default method
-            if _configuration(target, gossip, script).can_grow:
-                return gossip
-    return own
-
-
-def _configuration(target: options.Target, own: RunOptions, script: Script) -> Config:
-    from decent.cli import run
-
-    return run.make_plan(target, replace(own, out=None), script, scripts=True).config
 
 
 def _tell_of_default_size(plan: Plan) -> None:

@@ -130,7 +130,7 @@ def test_a_folder_whose_worker_is_taken_joins_unless_it_is_newer(
 @pytest.mark.parametrize(
     ("given", "of_run", "expected"),
     [
-        ({}, None, ("gossip", 2, 1)),
+        ({}, None, ("all", 8, None)),
         ({"averaging": "gossip"}, None, ("gossip", 2, 1)),
         ({"averaging": "gossip", "workers": 3}, None, ("gossip", 3, None)),
         ({"workers": 3}, None, ("all", 3, None)),
@@ -144,7 +144,7 @@ def test_a_folder_whose_worker_is_taken_joins_unless_it_is_newer(
     ],
     ids=str,
 )
-def test_only_a_run_without_a_size_or_a_method_gets_gossip(
+def test_a_machine_takes_the_size_and_gossip_of_its_run_or_says_what_to_add(
     place: RendezvousAddress,
     script: Script,
     stack: ExitStack,

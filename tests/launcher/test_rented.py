@@ -36,7 +36,8 @@ class Fleet:
         self.machines[host] = self._homes.start(host, command, self._folder, **ENVIRONMENT)
 
     def start_worker(self, host: str, address: str, *options: str) -> None:
-        self.start(host, "worker", "--rendezvous", address, *options, *self.probe.command)
+        method = () if "-n" in options else ("--averaging", "gossip")
+        self.start(host, "worker", "--rendezvous", address, *method, *options, *self.probe.command)
 
     def learn_from_each_other(self) -> None:
         self.probe.learn_from_each_other(*self.machines.values())

@@ -26,6 +26,7 @@ WIRE = {
     18: 835814,
     19: 933094,
     20: 356510,
+    21: 28564,
 }
 """the digits of the messages of workers, by `frames.VERSION`. Add entries, and change none"""
 

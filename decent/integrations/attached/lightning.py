@@ -14,9 +14,9 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 
 from decent.files.worker_log import say
 from decent.integrations import lightning_callbacks as callbacks
+from decent.runtime.attached.catching_up.handover import BEST_ELSEWHERE
 from decent.runtime.attached.choice import FrameworkInfo
 from decent.runtime.attached.gossip import AttachedGossip
-from decent.runtime.attached.handover import BEST_ELSEWHERE
 from decent.runtime.attached.hooks import override_unless_main
 from decent.runtime.attached.main_process import is_main
 from decent.runtime.attached.script import ScriptObserver

@@ -17,9 +17,9 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoin
 from decent.files.worker_log import say
 from decent.integrations import transformers as callbacks
 from decent.integrations.attached.trainer_evaluation import TrainerEvaluations
+from decent.runtime.attached.catching_up.handover import BEST_ELSEWHERE
 from decent.runtime.attached.choice import FrameworkInfo
 from decent.runtime.attached.gossip import AttachedGossip
-from decent.runtime.attached.handover import BEST_ELSEWHERE
 from decent.runtime.attached.hooks import override_unless_main
 from decent.runtime.attached.main_process import has_main_died, is_main
 from decent.runtime.attached.script import ScriptObserver

@@ -22,8 +22,7 @@ The others decide:
   constrains it first
 - `restores.py`: when the script has replaced its weights, so that all go on from those
 - `evaluation.py`: which results of an evaluation a worker takes from its peers
-- `catching_up.py`: when a worker has no say, because the run is past its step; `handover.py` has
-  the states that it then takes from a peer
+- `catching_up/`: when a worker has no say, because the run is past its step
 - `files.py`, `main_process.py`: what happens only once
 
 The compiled names of the user's code are read for one purpose: a script that uses decent's `Gossip`
@@ -33,5 +32,5 @@ Each report to the peers has digests of one step's samples and generators, and i
 them needs no waiting.
 
 A loop cannot skip steps. A worker that joins, resumes or is far behind passes through the missed
-steps without training, and `repeats.py` makes them cheap. That restores counters of any kind.
+steps without training, which is made cheap. That restores counters of any kind.
 """

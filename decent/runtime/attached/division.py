@@ -17,9 +17,9 @@ from decent.errors import ConfigError
 from decent.files.worker_log import say
 from decent.learning.fingerprint import fingerprint, fingerprint_of_attributes, private_fingerprint
 from decent.runtime.attached import agreement, choice, limits
+from decent.runtime.attached.catching_up.handover import State
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode, StepSplit
 from decent.runtime.attached.gossip import KEPT, AttachedGossip
-from decent.runtime.attached.handover import State
 from decent.runtime.attached.loaders import LoaderTracker, LoaderUsage
 from decent.runtime.attached.losses.tracker import UNSEEN
 from decent.runtime.attached.main_process import first_local_worker

@@ -19,7 +19,7 @@ from typing import Any
 from torch import Tensor
 
 from decent.model.memory import digest_tensors, has_storage
-from decent.runtime.attached.handover import decode, encode
+from decent.runtime.attached.catching_up.handover import decode, encode
 from decent.runtime.attached.random_numbers import GENERATORS
 from decent.runtime.training_process.first_batch import batch_digest
 from decent.runtime.training_process.session import PeerSession

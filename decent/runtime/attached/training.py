@@ -22,12 +22,13 @@ from decent.files.worker_log import say
 from decent.model.changes import Snapshot
 from decent.model.modules import unfrozen
 from decent.runtime.attached import agreement, limits
-from decent.runtime.attached.catching_up import CatchUp
+from decent.runtime.attached.catching_up.handover import NamedStates
+from decent.runtime.attached.catching_up.repeats import RepeatedSteps
+from decent.runtime.attached.catching_up.stages import CatchUp
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode
 from decent.runtime.attached.division import LATE_LOADER, StepDivision
 from decent.runtime.attached.evaluation import DividedEvaluation
 from decent.runtime.attached.gossip import AttachedGossip
-from decent.runtime.attached.handover import NamedStates
 from decent.runtime.attached.loaders import LoaderTracker
 from decent.runtime.attached.losses import graph
 from decent.runtime.attached.meetings import (
@@ -38,7 +39,6 @@ from decent.runtime.attached.meetings import (
 from decent.runtime.attached.model import ScriptModel
 from decent.runtime.attached.overlap import SHORTEST_S, StepOverlap
 from decent.runtime.attached.own_steps import ScriptOptimizer
-from decent.runtime.attached.repeats import RepeatedSteps
 from decent.runtime.attached.restores import RestoreDetector, Restores
 from decent.runtime.attached.step_size import GradientNorm, StepSize
 from decent.runtime.training_process.first_batch import batch_digest

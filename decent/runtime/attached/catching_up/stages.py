@@ -19,9 +19,9 @@ import time
 from msgspec.structs import replace
 
 from decent.files.worker_log import say
+from decent.runtime.attached.catching_up.handover import NamedStates, State
 from decent.runtime.attached.division import POLL_S, StepDivision
 from decent.runtime.attached.gossip import AttachedGossip
-from decent.runtime.attached.handover import NamedStates, State
 from decent.runtime.shared.waiting import format_duration
 from decent.worker import memos
 from decent.worker.parts.chooser import PartChooser
