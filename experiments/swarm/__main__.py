@@ -19,7 +19,7 @@ from stored_tables import Row, store_rows  # noqa: E402
 from decent.files.outputs import new_name  # noqa: E402
 
 PARTS = (
-    *("growing", "returning", "outliving"),
+    *("growing", "returning", "outliving", "joining"),
     *("slow", "forty", "soak", "failures", "traces", "large"),
 )
 
@@ -37,6 +37,10 @@ def measure(part: str, traces: Sequence[Path], home: Path) -> Iterator[Row]:
         import outliving
 
         yield from outliving.compare_all(home)
+    elif part == "joining":
+        import joining
+
+        yield from joining.time_all(home)
     elif part == "large":
         import large
 

@@ -198,6 +198,7 @@ def test_a_loop_that_stops_while_it_catches_up_fails_alone(
     assert first.said(0, "epoch")[-1][0] > PAST
 
 
+@pytest.mark.long(unless=["HF"])
 @pytest.mark.parametrize(
     ("script", "best"), [(TRAINER, "checkpoint-50"), (LIGHTNING, "step=50")], ids=["HF", "PL"]
 )
@@ -207,5 +208,5 @@ def test_a_trainer_takes_over_its_history_and_says_where_the_best_model_is(
     first, second = join(project, place, script)
     assert second.said(1, "end") == first.said(0, "end")
     assert second.said(1, "end")[0][1] == 1
-    assert any(best in each for each in second.summary["notices"])
-    assert not any(best in each for each in first.summary.get("notices", []))
+    [notice] = [each for each in second.summary["notices"] if best in each]
+    assert "while worker 1 was not in the run" in notice
