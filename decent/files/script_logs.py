@@ -110,8 +110,9 @@ def open_files(*kinds: type) -> list[Any]:
     for each in gc.get_objects():
         if type(each) in kinds:
             with suppress(ValueError, OSError):  # it is closed, or has no descriptor
-                is_on_disk = stat.S_ISREG(os.fstat(each.fileno()).st_mode)
-                if is_on_disk and each.writable() and each.fileno() > 2:
+                mode = os.fstat(each.fileno()).st_mode
+                may_block = stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
+                if each.writable() and each.fileno() > 2 and not may_block:
                     found.append(each)
     return found
 

@@ -37,5 +37,6 @@ def test_the_limit_grows_with_the_norm_of_a_part(way: str, monkeypatch: pytest.M
         wrap(owner, name, replacement)
 
     monkeypatch.setattr(hooks, "wrap_attribute", wrap_for_this_test)
-    hooks._observe_losses(SimpleNamespace(norm_factor=lambda for_limit=True: 3.0))
+    script = SimpleNamespace(norm_factor=lambda for_limit=True: 3.0, repeats_quickly=False)
+    hooks._observe_losses(script)
     torch.testing.assert_close(clipped(way, 1.0), expected)
