@@ -21,7 +21,7 @@ STEP_S = 0.2
 """that the script's steps sleep. Its tests, which add a twentieth, do not count for the age."""
 START_STEPS = 50
 """which the first machine makes while the second one starts"""
-PATIENCE_S = 900
+PATIENCE_S = 2400
 
 
 class Step(NamedTuple):
