@@ -1,4 +1,4 @@
-"""What decent does with a GradScaler and with CUDA graphs in an unchanged script."""
+"""Test unchanged scripts that use a GradScaler or CUDA graphs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a run costs follows its living machines, not all that it has ever had."""
+"""Test that a run's messages and connections do not grow as machines are replaced."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ class DecisionInputs:
 
     @property
     def has_enough_workers(self) -> bool:
-        """Whether the online machines run as many workers as training needs."""
+        """True if the online machines have enough workers to begin training."""
         there = {worker for each in (self.own, *self.roster.present) for worker in each.workers}
         return len(there) >= self.setup.least
 

@@ -134,7 +134,7 @@ class OwnFiles:
                 self._real_folders.clear()  # they get real files now
 
     def keep_missing(self) -> None:
-        """Delete the files that were hidden, but for those that the script may miss later."""
+        """Delete hidden logs and duplicates. Keep the other hidden files, for later reads."""
         if not self._is_main:
             return
         self._missing = {}

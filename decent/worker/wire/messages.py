@@ -175,7 +175,7 @@ NOT_YET = 2**52
 
 
 class Tenure(NamedTuple):
-    """Whether a worker has a say, and what it needs to get one (see `attached.catching_up`).
+    """How long a worker has kept up, and its request for a state (see `attached.catching_up`).
 
     It has kept up with the run `since` that step; `NOT_YET` while it catches up. Then it may hold
     the state of the step `stored`. Its latest `request` asks the worker `source` for the state of

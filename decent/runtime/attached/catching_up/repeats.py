@@ -29,7 +29,7 @@ PLAIN = str, int, float, type(None)
 
 
 class _Module:
-    """What is known of a module that the script calls, and its `outputs` by their inputs."""
+    """The layers and tensors of a module, and a cache of its `outputs`, keyed by input."""
 
     def __init__(self, module: nn.Module) -> None:
         layers = [*module.modules()]
