@@ -180,3 +180,17 @@ def test_a_worker_whose_first_step_was_far_too_slow_is_not_tried() -> None:
             chooser.divide(Grid(256, 2, 2), 0.0)
         assert chooser.latest_sizes.keys() == {*range(7)}
         chooser.on_step(TimedStep(chooser.share_at(step), 4 * chooser.share_at(step)), step)
+
+
+@pytest.mark.parametrize("arrives_at", range(200, 208))
+def test_a_newcomer_has_a_part_two_steps_after_it_was_heard(arrives_at: int) -> None:
+    grid = Grid.of_samples(64, 1, 2)
+    chooser = PartChooser(0, 0, 0, 1.0, Offer())
+    chooser.divide(grid, 0.0)
+    for step in range(arrives_at):
+        chooser.hear({}, step)
+        chooser.on_step(TimedStep(1.0, 1.0), step + 1)
+    ready = Part(0.0, stage=PartStage.DIVIDING, offer=Offer(items=grid.items))
+    chooser.hear({1: PeerProgress(arrives_at, ready)}, arrives_at)
+    assert chooser.sizes_at(arrives_at + 1) == (64,)
+    assert chooser.sizes_at(arrives_at + 2) == (32, 32)

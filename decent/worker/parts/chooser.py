@@ -339,7 +339,8 @@ class PartChooser:
         sizes = self.latest_sizes
         is_valid = sum(latest.sizes) == self.grid.items and fits(self.grid, offers, sizes)
         age = step - latest.step
-        is_due = age > 0 and step >= compared_at + min(RARELY, age // RARELY)
+        has_newcomer = bool(offers.keys() - compared.keys())
+        is_due = age > 0 and (has_newcomer or step >= compared_at + min(RARELY, age // RARELY))
         if offers == compared or (is_valid and not is_due):
             return
         self._compared = step, offers

@@ -106,7 +106,12 @@ class Positions:
 
     @property
     def first_unreached_step(self) -> int:
-        """The first step before which all peers can hear of a change."""
+        """The first step before which all peers can hear of a change.
+
+        Peers without a part need no time for that, because they wait for this worker's reports.
+        """
         training = [each for each in self.peers.values() if each.trains]
+        if not training:
+            return max(self.step + 1, self.lead)
         delays = [self.step - each.step - each.part.behind for each in training]
         return max(self.step, self.lead + min(3 * self.slack, max([self.slack, *delays])))
