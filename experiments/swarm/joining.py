@@ -11,14 +11,14 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from itertools import pairwise
 from pathlib import Path
+from statistics import median
 from typing import Any, NamedTuple
 
 SCRIPT = Path(__file__).with_name("joining_script.py")
 KINDS = "loop", "trainer", "lightning", "stream"
 AGES = 500, 5000
-STEP_S = 0.2
-"""that the script's steps sleep. Its tests, which add a twentieth, do not count for the age."""
 START_STEPS = 50
 """which the first machine makes while the second one starts"""
 PATIENCE_S = 2400
@@ -48,14 +48,16 @@ class Machine:
                 start_new_session=True,
             )
 
+    def steps(self) -> list[Step]:
+        rows = (line.split() for line in self._notes.read_text().split("\n")[:-1])
+        return [Step(int(number), int(updates), float(end_s)) for _, number, updates, end_s in rows]
+
     def wait_for(self, is_awaited: Callable[[Step], bool]) -> Step:
         """Return the first such step."""
         until_s = time.monotonic() + PATIENCE_S
         while self.process.poll() is None and time.monotonic() < until_s:
-            for line in self._notes.read_text().split("\n")[:-1]:
-                _, number, updates, end_s = line.split()
-                if is_awaited(step := Step(int(number), int(updates), float(end_s))):
-                    return step
+            if step := next(filter(is_awaited, self.steps()), None):
+                return step
             time.sleep(1)
         raise RuntimeError(f"the machine has ended, or hangs: see {self._notes.parent}")
 
@@ -86,10 +88,13 @@ def time_join(kind: str, age: int, home: Path) -> dict[str, Any]:
         for each in machines:
             os.killpg(each.process.pid, signal.SIGKILL)
     took_s = useful.end_s - downloaded.end_s
+    ends_s = [each.end_s for each in machines[0].steps() if past < each.number < joined.number]
+    step_s = median(later - earlier for earlier, later in pairwise(ends_s))
     return {
         "script": kind,
         "joined at step": joined.number,
+        "step, s": round(step_s, 2),
         "first useful step": useful.number,
         "after, s": round(took_s, 1),
-        "of the run's age, %": round(100 * took_s / (STEP_S * joined.number), 1),
+        "of the run's age, %": round(100 * took_s / (step_s * joined.number), 1),
     }
