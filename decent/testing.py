@@ -97,6 +97,7 @@ def cluster(
     checkpoint_every: int = 0,
     heals: bool = False,
     places: int = 0,
+    shapes: tuple[tuple[int, ...], ...] = (),
     **options: Any,
 ) -> Cluster:
     """Build a simulated cluster of workers. By default, its network has no delays.
@@ -107,6 +108,7 @@ def cluster(
     learner, paces, weights, faults, merge. A graph that `heals` closes its gaps, and `rejoin` can
     add workers to it, up to so many `places`. A model that is behind has the weight 0 only with
     `shares_progress` or continuous means; otherwise the plain sum of the models is conserved.
+    With the `shapes` of the model's tensors, gossip can send low-rank factors.
     """
     if initial is None:
         initial = stream(seed, "initial").normal(size=(topology.n, values))
@@ -122,6 +124,7 @@ def cluster(
         checkpoint_every=checkpoint_every,
         heals=heals,
         places=places,
+        shapes=shapes,
         shares_progress=shares_progress,
         leaves_out_stale=shares_progress or isinstance(get_schedule(schedule), Continuous),
     )

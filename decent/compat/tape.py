@@ -93,7 +93,11 @@ _NESTED_FIELDS_8: dict[str, tuple[str, ...]] = {
     "Verdict": ("held", "dropped", "suspect", "outdated", "plain", "slow"),
 }
 
-_LIMITS_8: dict[str, Any] = {"merges_in_order": False}
+_LIMITS_8: dict[str, Any] = {
+    "merges_in_order": False,
+    "sends_factors": False,
+    "shortens_ends": False,
+}
 _LIMITS_7 = _LIMITS_8 | {
     "probes": False,
     "overlaps_means": True,

@@ -107,6 +107,8 @@ class Account(TypedDict):
     """the share of `steps` that waited for their exchanges, and of the `time` that this added"""
     means: NotRequired[tuple[int, int]]
     """the means over all workers that were completed, and that the schedule has asked for"""
+    factors: NotRequired[tuple[float, float]]
+    """the share of gossip's exchanges that were in low-rank factors, and their bits for a value"""
     unreached: NotRequired[list[int]]
     """workers of other machines that the merge went without, and that may still be running"""
 
@@ -170,6 +172,10 @@ class Status(TypedDict, total=False):
     """neighbour → Unix time of the last exchange with it, or of the start of training"""
     shared_steps: float
     """local steps whose effect has reached other workers in exchanges"""
+    mean_share: float
+    """how much it has of a mean over all workers, such as the merge; 0 if none is arriving"""
+    mean_left_s: float
+    """until it has the rest"""
     waited_s: float
     speed: float
     """its samples in a second, divided by those of the fastest worker"""

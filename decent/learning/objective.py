@@ -146,6 +146,7 @@ class BatchedTask(Objective):
         torch.manual_seed(torch_seed(seed, "init"))
         self._loss = _Loss(task, task.model().to(self.device))
         self._layout = Layout.of(self._loss.model)
+        self.shapes = self._layout.shapes
         self.size, self.dtype = self._layout.numel, getattr(torch, self._layout.dtype)
         self._buffers = {
             name: buffer.expand(workers, *buffer.shape).clone()

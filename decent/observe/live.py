@@ -202,6 +202,8 @@ class LiveView:
         return ", ".join(filter(None, [self._describe(), self._speed_text, together, self.note]))
 
     def _describe_speedup(self) -> str:
+        if any(each.get("state") == "merging" for each in self._statuses):
+            return ""  # it falls until the merge is over
         return sooner.describe_speedup(
             sooner.first_speedup_estimate(self._statuses), len(self._statuses)
         )
@@ -378,8 +380,18 @@ def _doing(status: Status) -> str:
 
 def _describe_delays(statuses: Sequence[Status]) -> list[str]:
     """Name the workers that others wait for, or that are too slow to matter."""
-    texts = [_describe_wait(statuses), *map(contribution.describe_slow_workers, statuses)]
+    texts = [_describe_wait(statuses), _describe_mean(statuses)]
+    texts += [*map(contribution.describe_slow_workers, statuses)]
     return [*filter(None, texts)]
+
+
+def _describe_mean(statuses: Sequence[Status]) -> str:
+    """Describe how far a mean over all workers is; empty if it is soon over."""
+    last = max(statuses, key=lambda each: each.get("mean_left_s") or 0, default=None)
+    if last is None or (last.get("mean_left_s") or 0) < SHORT_WAIT_S:
+        return ""
+    left = format_duration(last["mean_left_s"])
+    return f"taking the mean of all models: {100 * last['mean_share']:.0f} %, {left} left"
 
 
 def _describe_wait(statuses: Sequence[Status]) -> str:
@@ -437,6 +449,7 @@ class SpeedMeter:
             each.get("worker", each.get("name")): each
             for each in statuses
             if each.get("state") == "training" and not each.get("catching_up")
+            if not each.get("mean_share")
         }
         self._seen = {name: self._seen.get(name, deque()) for name in training}
         rates = [

@@ -51,6 +51,7 @@ def describe_speedup(
         return ""
     alone = "this machine alone" if workers_here == 1 else "one worker alone"
     speed = sooner["alone_s"] / sooner["took_s"]
+    alone += " (in steps, not in loss)"
     if speed < WORTH:
         return f"no gain: {speed:.2f} times the speed of {alone}"
     whole = speedup_with_start(sooner, wall_s)

@@ -58,6 +58,7 @@ from decent.topology import Topology
 from decent.topology.summary import summarise_topology
 from decent.version import VERSION
 from decent.worker.contacts.ratio import MOST_SKIPPED
+from decent.worker.gossip.compressor import describe_large_error
 
 ENOUGH_DUE = 10
 """the number of scheduled exchanges from which completing none is a fault"""
@@ -105,6 +106,9 @@ def summarise(
     if method["dynamics"] == "dadao":
         notices += _warn_of_skipped_contacts(_reported_results(outcome))
     notices += contribution.warn_of_rare_exchanges(_reported_results(outcome), method)
+    if "compressor" in method:
+        errors = [(each.get("stats") or {}).get("compressor_error", 0) for each in results.values()]
+        notices += filter(None, [describe_large_error(method["compressor"], max([0, *errors]))])
     here = {me for each in outcome.get("machines", []) if each["here"] for me in each["workers"]}
     account = account_for(_reported_results(outcome), here)
     notices += warn_of_second_model(account, outcome.get("merged_among") or [])

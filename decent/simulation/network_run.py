@@ -178,6 +178,7 @@ class NetworkRun(SimulatedRun):
             configured.run_settings(config, layout.numel, vector.dtype.itemsize, links_modelled),
             run="simulation",
             digest=layout.digest,
+            shapes=layout.shapes,
             lr_power=joint_lr_scaling_power(config.make_schedule(), [trainer.optimizer]),
             follow=config.simulation.momentum == "achieved",
         )

@@ -39,7 +39,7 @@ in the cache and in shared memory; between machines, flow control finds the best
 this"""
 WHOLE_MERGE_BYTES = {False: 1 << 26, True: 1 << 16}
 """the largest model that the final merge of continuous means sends whole, on one machine and
-between machines"""
+between machines or with a limited bandwidth"""
 RETRY_LEAST_S = {False: 0.25, True: 0.4}
 """the shortest time before a message is repeated. TCP itself may pause for 0.2 s and a round trip
 to measure an empty link (BBR)"""
@@ -101,7 +101,7 @@ def limits(config: Config, values: int, itemsize: int, remote: bool) -> Limits:
         bandwidth=bandwidth,
         max_open=exchange.max_open,
         weighs_by_speed=config.shares_progress_with("all"),
-        merges_whole=values * itemsize <= WHOLE_MERGE_BYTES[remote],
+        merges_whole=values * itemsize <= WHOLE_MERGE_BYTES[remote or bandwidth < math.inf],
         alone=config.merge.alone or config.simulation.churn is not None,
         start_s=runtime.start_s,
         silent_s=runtime.silent_s,

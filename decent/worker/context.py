@@ -92,7 +92,7 @@ class Limits:
     holds_own_part: bool = True
     """whether a worker keeps what it has sent until its peers' updates arrive (see `held`)"""
     overtime: float = 1.0
-    """the fraction of the training's time by which flushes may go on while much of it is unsent"""
+    """the fraction of the training's time that a script's tests may wait for unsent changes"""
     costs: Costs = field(default_factory=Costs)
     effort: float = 1.0
     """the fraction of their usual processor time that continuous means take"""
@@ -126,6 +126,10 @@ class Limits:
     """whether a user's schedule can read distances, changes and losses"""
     merges_in_order: bool = True
     """whether a merge sends its lowest chunks first, so that few are under way at a time"""
+    sends_factors: bool = True
+    """whether gossip sends low-rank factors on slow links (see `gossip.choice`)"""
+    shortens_ends: bool = True
+    """whether means on slow links are coarse, and take the place of continuous means' overtime"""
 
 
 class LocalPeers:
@@ -202,6 +206,12 @@ class Stats(Checkpointed):
     skipped: Counter[str] = field(default_factory=Counter)  # reason → contacts that were skipped
     unreached: list[int] = field(default_factory=list)
     """workers that were not there for the merge, and are not known to have stopped"""
+    factored_values: int = 0  # those of `values_mixed` that it has sent as low-rank factors
+    factor_bytes: int = 0  # for these
+    compressor_error: float = 0.0  # of a user's compressor in gossip, relative to its input
+    link_bits: float = 0.0  # per parameter and step, as continuous means have last measured
+    mean_share: float = 0.0  # how much it has of the mean that is under way; 0 without one
+    mean_left_s: float = 0.0  # until it has all
 
     def as_dict(self) -> dict[str, Any]:
         """Return the counters by name."""
@@ -253,6 +263,7 @@ class Context:
     route: Callable[[m.Packet], list[m.Packet]] = lambda packet: [packet]
     """returns what to send for a packet, which differs if the link to its addressee is broken"""
     woke_s: float = -math.inf  # when it last woke from a sleep longer than `Limits.silent_s`
+    why_diverging: str = ""  # if a cause other than the learning rate is known
 
     def __post_init__(self) -> None:
         self.bucket = TokenBucket(self.limits.bandwidth)
@@ -281,6 +292,10 @@ class Context:
         self.stats.bytes_sent += packet.counted_bytes
         self.bucket.spend(packet.nbytes)
         self.outbox += self.route(packet)
+
+    def has_free_link_to(self, peer: int) -> bool:
+        """Return whether `peer` is on this machine, and no limit of the bandwidth is set."""
+        return self.local_peers.sees(peer) and self.limits.bandwidth == math.inf
 
     def is_peer_behind(self, peer: int) -> bool:
         """Return whether the model of `peer` has to have the weight 0 (see `staleness`)."""
@@ -338,4 +353,5 @@ class Context:
     def fail_diverged(self) -> None:
         """Stop this worker because its own parameters are not finite."""
         problem = f"worker {self.me}'s parameters are not finite at step {self.clock.steps}"
-        self.fail(RuntimeFault(f"{problem}: training has diverged; try a lower learning rate"))
+        why = self.why_diverging or "training has diverged; try a lower learning rate"
+        self.fail(RuntimeFault(f"{problem}: {why}"))

@@ -20,6 +20,14 @@ class Costs(NamedTuple):
     """to make a dense update"""
     receive_s: float = 1.5e-9
     """to apply a dense update of a peer"""
+    factors_s: float = 15e-9
+    """for an exchange of gossip in factors of the lowest rank"""
+    factor_bit_s: float = 60e-9
+    """and for each bit that these take for a value"""
+
+    def in_factors_s(self, bits: float) -> float:
+        """Return the time of an exchange in factors with so many `bits` for each value."""
+        return self.factors_s + bits * self.factor_bit_s
 
     def one_bit_s(self, is_dense: bool, peers: int) -> float:
         """Return the time to send one bit, and to receive one from so many `peers`."""

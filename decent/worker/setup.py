@@ -45,6 +45,8 @@ class RunSettings:
     """whether each worker needs the progress of all others, and not only of its neighbours"""
     leaves_out_stale: bool = False
     """whether a model that is behind has the weight 0 (see `staleness`)"""
+    shapes: tuple[tuple[int, ...], ...] = ()
+    """of the tensors in the model, if they are known"""
 
 
 @dataclass(frozen=True)

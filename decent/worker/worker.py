@@ -266,7 +266,8 @@ class Worker:
     def synchronised_step(self) -> int:
         """The present step if `common_pieces` has the mean of all models after it, and else 0.
 
-        It is minus that step if this worker was left out of its meeting.
+        It is minus that step if this worker was left out of its meeting, or if continuous means
+        need one.
         """
         return self.method.synchronised_step
 

@@ -47,6 +47,14 @@ NAMED = {
     ),
     "return in the merge": replace(SLOW, events=(Event("sleep", (2,), 200, 60, in_merge=True),)),
     "split in the merge": replace(SLOW, events=(Event("split", (2, 3), 100, 70, in_merge=True),)),
+    **{
+        f"{each.kind} in factors": replace(SLOW, seed=1, steps=75, step_s=10.0, events=(each,))
+        for each in (
+            Event("sleep", (1,), 100, 200),
+            Event("split", (2, 3), 100, 200),
+            Event("restart", (1,), 100, 20),
+        )
+    },
     "slow download": replace(SLOW, method="local-sgd", events=(Event("restart", (1,), 100, 20),)),
 }
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
 from typing import Any
+from unittest.mock import patch
 
 import networkx as nx
 import numpy as np
@@ -20,6 +21,7 @@ from decent.simulation.network import Network
 from decent.topology import Link
 from decent.transport import configured
 from decent.worker import Driver, Packet, Worker
+from decent.worker.gossip import blocks
 from decent.worker.slots import Array
 from decent.worker.wire.messages import GROUP, Mix, Partial, Training
 from tests.stories.story import BITS_PER_S, FOREVER, PAST_S, Event, Story
@@ -30,6 +32,8 @@ LAST_RATE = 0.2
 """the share of their first size to which steps decay"""
 LARGE = {"chunk": GROUP, "gossip_piece": 4 * GROUP, "merges_whole": False}
 """On limited links, a model of 4,096 values gets the pieces of a large one."""
+MATRICES = ((32, 32),) * 4
+"""With an odd seed, its pieces count as wide matrices, so that gossip can send factors."""
 CALM = {"beat_s": 2.5, "silent_s": 6.0, "retry_s": 5.0}
 SLOW = {"beat_s": 5.0, "silent_s": 11.0, "dead_s": 30.0, "retry_s": 10.0, "retry_least_s": 4.0}
 REUNION_S = 45.0
@@ -143,6 +147,7 @@ class World:
             settings,
             limits=replace(settings.limits, **limits),
             places=self._config.places,
+            shapes=MATRICES if story.link != "fast" and story.seed % 2 else (),
             checkpoint_every=story.steps // 4 if story.checkpoints else 0,
         )
 
@@ -153,7 +158,8 @@ class World:
         trace: list[dict[str, Any]] = []
         driver = Driver(epoch, record=lambda each: each["event"] == "fault" and trace.append(each))
         schedule = config.make_schedule()
-        worker = Worker(me, self._topology, dynamics, schedule, state, self._settings, driver)
+        with patch.object(blocks, "WIDE", 32):
+            worker = Worker(me, self._topology, dynamics, schedule, state, self._settings, driver)
         worker.run_progress.training = Training(self.story.steps)
         self._present[me] = Life(worker, trace, was_away=lines is not None)
         self.lives.append(self._present[me])

@@ -27,6 +27,7 @@ WIRE = {
     19: 933094,
     20: 356510,
     21: 28564,
+    22: 438893,
 }
 """the digits of the messages of workers, by `frames.VERSION`. Add entries, and change none"""
 

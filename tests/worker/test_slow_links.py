@@ -7,12 +7,13 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from msgspec.structs import replace as replace_fields
 
 from decent.observe.changes import warn_of_changes
 from decent.testing import Cluster
-from decent.worker.continuous.sender import MUCH_UNSENT
+from decent.worker.continuous.sender import MUCH_UNSENT, NOTABLY_UNSENT
 from decent.worker.continuous.uplink import LinkRate
-from decent.worker.wire.messages import Receipt, Timing
+from decent.worker.wire.messages import Part, Receipt, Timing
 
 from .test_continuous import STEP_S, means, merged
 from .test_dense import DENSE, START, STEPS, VALUES, mean_walk, workers
@@ -49,24 +50,37 @@ def pair(bits: float, **limits: float) -> Cluster:
     return workers(2, limits=replace(DENSE, bandwidth=bandwidth, **limits))
 
 
-@pytest.mark.long(unless=["20-False-True"])
-@pytest.mark.parametrize(
-    ("bits", "needs_overtime", "is_enough"),
-    [(0.5, True, False), (2, True, True), (20, False, True)],
-)
-def test_the_end_takes_longer_only_while_much_is_unsent(
-    bits: float, needs_overtime: bool, is_enough: bool
-) -> None:
-    usual = pair(bits)
-    hurried = pair(bits, overtime=0.0)
-    lacking = [
-        np.var(merged(c) - mean_walk(2)) / np.var(mean_walk(2) - START) for c in (usual, hurried)
-    ]
-    assert (lacking[0] < 0.9 * lacking[1]) == needs_overtime
-    assert usual.now_s - hurried.now_s <= needs_overtime * 1.1 * STEPS * STEP_S
-    share = usual.workers[0].context.stats.unsent_share
-    assert share == pytest.approx(lacking[0], abs=0.05)
-    assert (share <= MUCH_UNSENT) == is_enough
+@pytest.mark.parametrize(("bits", "is_coarse"), [(0.5, True), (2, True), (40, False)])
+def test_the_merge_is_a_mean_of_the_models_if_much_is_unsent(bits: float, is_coarse: bool) -> None:
+    c = pair(bits)
+    direction = mean_walk(2) - START
+    assert np.dot(merged(c) - START, direction) / np.dot(direction, direction) > 0.97
+    assert means(c.workers[0]).merges_coarsely == is_coarse
+    assert c.workers[0].context.stats.unsent_share < NOTABLY_UNSENT
+    assert 8 * c.workers[0].context.stats.bytes_sent / VALUES < bits + 2
+
+
+def test_a_script_gets_a_mean_if_much_is_unsent_and_that_is_the_merge() -> None:
+    limits = replace(DENSE, bandwidth=VALUES / 8 / (STEPS * STEP_S))
+    c = workers(3, limits=limits, merge=False, shares_progress=True).run((STEPS + 2) * STEP_S)
+    for worker in c.workers.values():
+        worker.run_progress.training = replace_fields(worker.run_progress.training, part=Part())
+        means(worker).sender.flush(1.0)
+    c.run(c.now_s + 10)
+    assert [each.synchronised_step for each in c.workers.values()] == [-STEPS] * 3
+    c.workers[1].meet(c.now_s)
+    c.run(c.now_s + 4 * STEPS * STEP_S)
+    assert [each.synchronised_step for each in c.workers.values()] == [STEPS] * 3
+    saved = np.concatenate([values for _, values in c.workers[0].common_pieces()])
+    direction = mean_walk(3) - START
+    assert np.dot(saved - START, direction) / np.dot(direction, direction) > 0.97
+    sent = c.workers[0].context.stats.bytes_sent
+    for me, worker in c.workers.items():
+        means(worker).drop_unsent_changes()
+        c.merges[me] = worker.reduce(0, worker.slots.array[0], 1.0, c.now_s)
+    c.run(c.now_s + 20)
+    assert all(np.array_equal(each.result, saved) for each in c.merges.values())
+    assert c.workers[0].context.stats.bytes_sent < 1.05 * sent
 
 
 @pytest.mark.parametrize("drops", [False, True])

@@ -45,6 +45,10 @@ def account_for(results: Sequence[WorkerResult], here: Collection[int] = ()) -> 
         account["waits"] = waits
     if due := max((each.get("means_due") or 0 for each in stats.values()), default=0):
         account["means"] = max(each.get("means") or 0 for each in stats.values()), due
+    if factored := sum(each.get("factored_values", 0) for each in stats.values()):
+        share = factored / sum(each["values_mixed"] for each in stats.values())
+        bits = 8 * sum(each.get("factor_bytes", 0) for each in stats.values()) / factored
+        account["factors"] = round(share, 3), round(bits, 3)
     unreached = {k for me in stats.keys() & {*here} for k in stats[me].get("unreached", ())}
     if unreached - {*here}:
         account["unreached"] = sorted(unreached - {*here})
@@ -152,6 +156,12 @@ def describe_account(summary: Summary) -> str:
         lines.append(
             f"on average, a worker made {format_count(round(sum(ends) / len(ends)), 'exchange')} "
             f"and sent {decimal(round(sent / len(ends)))}"
+        )
+    share, bits = account.get("factors", (0, 0))
+    if share >= NOTABLE:
+        lines.append(
+            f"{100 * share:.0f} % of the exchanges were in low-rank factors of {bits:.2g} bits per "
+            "value, because signs would have taken too long"
         )
     if "waits" in account:
         lines.append(_describe_waits(account["waits"]))

@@ -9,6 +9,7 @@ meet that constraint. So if the script is likely to save after a step, the worke
 it then constrains the same model everywhere.
 
 Only the default method keeps a common model. With the others, a meeting computes the mean of all.
+So it does with the default if a slow link has left much unsent.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ RARE_STEPS = 10
 """A script that saves at most once in so many steps gets its meeting also without credit."""
 ANSWER_S = 1.0
 """A peer that has reached the step may take so much longer than its flush."""
-POLL_S = 0.002
+POLL_S, LONGEST_POLL_S = 0.002, 0.1
 CHECK_EVERY = 8
 """steps between two checks whether the script constrains its weights"""
 
@@ -142,7 +143,7 @@ class ModelSyncPoints:
 
     @property
     def _overtime_s(self) -> float:
-        """The time that is left for flushes with much to send. All meetings share it."""
+        """The time that is left for means that the default needs. All meetings share it."""
         training_s = time.perf_counter() - self._began_s - self._spent_overtime_s
         return max(0.0, Limits.overtime * training_s - self._spent_overtime_s)
 
@@ -151,7 +152,7 @@ class ModelSyncPoints:
         if not self._is_flushed and self.is_model_unchanged():
             self._is_flushed = True
             self._checksums = None
-            self._session.flush(self._flush_timeout_s, self._overtime_s)
+            self._session.flush(self._flush_timeout_s)
             self._values = Snapshot.of_few(self._learnable)
 
     def sync_with_peers(self, saves: bool, is_likely: bool) -> None:
@@ -168,31 +169,43 @@ class ModelSyncPoints:
         if self.has_common_model or not (has_credit or is_rare) or not self.is_model_unchanged():
             return
         self.flush()
-        excused_s = self._wait_for_peer_updates(self._overtime_s if saves or is_likely else 0.0)
-        is_cut_short = not (saves or is_likely) and self._session.met_step != self._step
-        if is_cut_short and self._session.has_much_unsent:
-            self._has_waited = False  # a test or a save may follow, and gets overtime
+        excused_s = self._wait_for_peer_updates(is_used=saves or is_likely)
+        is_cut_short = self._session.met_step != self._step and self._session.has_much_unsent
+        if is_cut_short and not (saves or is_likely):
+            self._has_waited = False  # a test or a save may follow, and gets a mean
             self._spent_s += time.perf_counter() - start_s - excused_s
             return
+        if self._needs_mean and (saves or self._overtime_s):
+            began_s = time.perf_counter()
+            self._wait_for_mean()
+            took_s = time.perf_counter() - began_s
+            self._spent_overtime_s += took_s
+            excused_s += took_s
         self._session.take_common_model()
         self.common_values = Snapshot(self._learnable, is_weak=True)
         self._anchors = pin_schedule_free_weights(self._optimizers)
         self._spent_s += time.perf_counter() - start_s - excused_s
 
-    def _wait_for_peer_updates(self, overtime_s: float) -> float:
-        """Wait for the peers' changes, and up to `overtime_s` longer while updates still flow.
+    @property
+    def _needs_mean(self) -> bool:
+        """True if the common model has all updates of this step, and yet lacks much."""
+        return self._session.keeps_common_model and self._session.met_step == -self._step
+
+    def _wait_for_peer_updates(self, is_used: bool) -> float:
+        """Wait for the peers' changes. If the model `is_used`, go on while updates still flow.
 
         Return the time that needs no credit: until all had reached this step, and the overtime.
         """
         start_s = reached_s = flowed_s = time.perf_counter()
+        overtime_s = self._overtime_s if is_used else 0.0
         patience_s = self._flush_timeout_s + ANSWER_S
         # Survivors agree on the updates of a dying peer only once they have noticed its silence.
         noticing_s = self._session.limits.silent_s if overtime_s else 0.0
         exchanged = self._session.exchanged_bytes
         with Reminder(here().me, here().report) as reminder:
-            while not self._has_waited and self._session.met_step != self._step:
+            while not self._has_waited and abs(self._session.met_step) != self._step:
                 now_s = time.perf_counter()
-                if self._poll_awaited_peers(reminder):
+                if self._poll_awaited_peers(reminder, flowed_s):
                     reached_s = now_s
                 if self._session.exchanged_bytes != exchanged:
                     exchanged = self._session.exchanged_bytes
@@ -205,9 +218,41 @@ class ModelSyncPoints:
         self._spent_overtime_s += late_s
         return reached_s - start_s + late_s
 
-    def _poll_awaited_peers(self, reminder: Reminder) -> Sequence[int]:
+    def _wait_for_mean(self) -> float:
+        """Call a meeting, and wait for its mean while values flow.
+
+        Return the time that needs no credit: until all had reached this step, and without traffic,
+        as while a dead worker is awaited.
+        """
+        session = self._session
+        session.meet()
+        limits = session.limits
+        chunk_s = 4 * limits.chunk / limits.bandwidth
+        patience_s = limits.dead_s + limits.silent_s + ANSWER_S + chunk_s
+        stalled_s = 0.0
+        start_s = reached_s = flowed_s = time.perf_counter()
+        exchanged = session.exchanged_bytes
+        with Reminder(here().me, here().report) as reminder:
+            while abs(session.met_step) != self._step or self._needs_mean:
+                now_s = time.perf_counter()
+                if self._poll_awaited_peers(reminder, flowed_s):
+                    reached_s = now_s
+                if session.exchanged_bytes != exchanged:
+                    exchanged = session.exchanged_bytes
+                    if now_s > max(reached_s, flowed_s) + ANSWER_S:
+                        stalled_s += now_s - max(reached_s, flowed_s)
+                    flowed_s = now_s
+                if now_s > max(reached_s, flowed_s) + patience_s:
+                    break
+                time.sleep(min(LONGEST_POLL_S, max(POLL_S, (now_s - start_s) / 100)))
+        return reached_s - start_s + stalled_s
+
+    def _poll_awaited_peers(self, reminder: Reminder, flowed_s: float) -> Sequence[int]:
+        """Return the peers that have yet to reach this step. Values last arrived at `flowed_s`."""
         awaited = self._meanwhile()
-        reminder.remind(f"waiting for the updates of {name_workers(awaited)} at step {self._step}")
+        if awaited or time.perf_counter() > flowed_s + self._session.limits.dead_s:
+            names = name_workers(awaited)
+            reminder.remind(f"waiting for the updates of {names} at step {self._step}")
         return awaited
 
     def end(self) -> None:
@@ -215,8 +260,9 @@ class ModelSyncPoints:
         if not self.has_common_model:
             self.flush()
         if self._is_flushed:
-            self._wait_for_peer_updates(self._overtime_s)
-        self._session.end_without_model(drops_rest=self._is_flushed)
+            self._wait_for_peer_updates(is_used=True)
+        is_complete = self.has_common_model or not self._needs_mean
+        self._session.end_without_model(drops_rest=self._is_flushed and is_complete)
 
 
 class MeansOnDemand(ModelSyncPoints):
@@ -234,32 +280,8 @@ class MeansOnDemand(ModelSyncPoints):
         if is_likely and not (saves or self.has_common_model):
             self.has_tested_own_model |= self.is_model_unchanged()
 
-    def _wait_for_peer_updates(self, overtime_s: float) -> float:
-        """Wait for the mean while its values flow.
-
-        Return the time that needs no credit: until all had reached this step, and without traffic,
-        as while a dead worker is awaited.
-        """
-        session = self._session
-        session.meet()
-        patience_s = session.limits.dead_s + session.limits.silent_s + ANSWER_S
-        stalled_s = 0.0
-        start_s = reached_s = flowed_s = time.perf_counter()
-        exchanged = session.exchanged_bytes
-        with Reminder(here().me, here().report) as reminder:
-            while abs(session.met_step) != self._step:
-                now_s = time.perf_counter()
-                if self._poll_awaited_peers(reminder):
-                    reached_s = now_s
-                if session.exchanged_bytes != exchanged:
-                    exchanged = session.exchanged_bytes
-                    if now_s > max(reached_s, flowed_s) + ANSWER_S:
-                        stalled_s += now_s - max(reached_s, flowed_s)
-                    flowed_s = now_s
-                if now_s > max(reached_s, flowed_s) + patience_s:
-                    break
-                time.sleep(POLL_S)
-        return reached_s - start_s + stalled_s
+    def _wait_for_peer_updates(self, is_used: bool) -> float:
+        return self._wait_for_mean()
 
     def end(self) -> None:
         """Hand in the last steps for the merge, and ignore later writes to the model."""

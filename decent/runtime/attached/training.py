@@ -118,7 +118,7 @@ class ScriptTraining:
         session = self.gossip.peer_session
         if session is not None and (session.keeps_common_model or self.gossip.keeps_in_step):
             kind = ModelSyncPoints if session.keeps_common_model else MeansOnDemand
-            self._meetings = kind(session, model, self.optimizers, self.division.poll_awaited_peers)
+            self._meetings = kind(session, model, self.optimizers, self._while_meeting)
         self._computed_s = time.thread_time()  # before the training
         self._shown_s = 0.0
         self._began_s = time.perf_counter()
@@ -569,6 +569,12 @@ class ScriptTraining:
         self._is_saved |= saves
         self._meet(saves, is_likely)
 
+    def _while_meeting(self) -> list[int]:
+        """Keep the speed-up up to date, and return the peers that have yet to reach this step."""
+        if (now_s := time.perf_counter()) > self._shown_s + SHOW_S:
+            self._show_speedup(now_s)
+        return self.division.poll_awaited_peers()
+
     def _meet(self, is_needed: bool, is_likely: bool) -> None:
         if self._meetings is not None and self._may_sync_model:
             with self._timing_peer_wait():
@@ -679,7 +685,9 @@ class ScriptTraining:
             self._chooser.end()
             self.division.exchange(at_once=True)
         self.gossip.merge()
+        self._show_speedup(self._stepped_s + time.perf_counter() - start_s)
         self.division.warn_after_merge()
+        start_s = time.perf_counter()
         self._chooser.skips_to = sys.maxsize  # later steps do nothing
         if stays_connected:
             self._world.stop.patient = False  # no step follows that would look for a signal

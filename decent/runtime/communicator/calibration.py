@@ -23,11 +23,15 @@ from decent.worker.continuous import dense, sparse
 from decent.worker.continuous.budget import FILL
 from decent.worker.continuous.common import PIECE, WIDER
 from decent.worker.costs import Costs
+from decent.worker.gossip import factors
+from decent.worker.gossip.blocks import Block, Tensors
 
 SAMPLE = WIDER * PIECE
 """the most values on which costs are measured"""
 FEW_BITS, MANY_BITS = 0.02, 0.5
 """what the link carries per parameter and step while the sparse code is timed"""
+MATRIX = Block(0, 1024, 1024)
+"""on which factors are timed"""
 ROUNDS = 2
 LEAST_GAIN = 1.15
 """Twice as many threads are used if they are faster by this factor."""
@@ -43,6 +47,8 @@ def calibrate(spec: CommunicatorSpec) -> CommunicatorSpec:
     gc.freeze()  # so that the collections below are short
     threads = _useful_threads(spec.values, spec.threads)
     costs = measure_costs(spec.values, threads)
+    if isinstance(spec.settings.codec, Sign) and Tensors(spec.settings.shapes).are_mostly_wide:
+        costs = with_factors(costs)
     settings = replace(spec.settings, limits=replace(limits, costs=costs))
     return replace(spec, settings=settings, threads=threads)
 
@@ -69,6 +75,26 @@ def measure_costs(values: int, threads: int, sample: int = SAMPLE) -> Costs:
     return Costs(
         scan_s, max(scan_s, sparse_s), *_seconds_per_value(values, ONE_BIT, threads, sample)
     )
+
+
+def with_factors(costs: Costs) -> Costs:
+    """Return `costs` with those of gossip in factors."""
+    few_s, many_s = (min(_factors_s(bits) for _ in range(ROUNDS)) for bits in (FEW_BITS, MANY_BITS))
+    bit_s = max(few_s, (many_s - few_s) / (MANY_BITS - FEW_BITS))
+    return costs._replace(factors_s=few_s + costs.send_s + costs.receive_s, factor_bit_s=bit_s)
+
+
+def _factors_s(bits: float) -> float:
+    """Return the time for each value to encode a matrix, and to add both halves to z and to x."""
+    clock = time.perf_counter if WINDOWS else time.thread_time
+    values = stream(0, "steps").random(MATRIX.size, np.float32) - np.float32(0.5)
+    start_s = clock()
+    encoded = factors.encode(values, [MATRIX], bits, 1e-9)
+    assert encoded is not None
+    vector = factors.decode(encoded[0], [MATRIX])
+    for _ in range(4):
+        vector.add_to(values)
+    return (clock() - start_s) / MATRIX.size
 
 
 def _seconds_per_value(

@@ -74,6 +74,8 @@ from decent.system.children import Parent
 from decent.worker import Driver, Packet, TreeAllReduce, Worker
 from decent.worker.continuous.drift import ROUNDS_TO_ADVISE, describe_drift
 from decent.worker.continuous.means import ContinuousMeans
+from decent.worker.gossip.blocks import Tensors
+from decent.worker.gossip.choice import advise_gossip
 from decent.worker.slots import copy_in_slices
 from decent.worker.wire.messages import Training
 
@@ -81,6 +83,8 @@ LINGER_S = 10.0
 """how long a worker that has the merged model stays for others that still need it"""
 AWAITED_S = 20.0
 """after this time training is told whose parcels it waits for, and again each time it has passed"""
+LEAST_ROUNDS = 20
+"""of continuous means, in which they find the rate of their links"""
 PUBLISH_S = 0.1
 """between two updates of the counters that the training process reads"""
 
@@ -128,7 +132,8 @@ class Communicator:
         self._has_to_show = False  # whether to send `fixed` when the merge begins
         self._showing = False  # whether it was sent, and not answered by `taken`
         self._named = set[str]()  # workers that the log has named as left out
-        self._has_mentioned_drift = False
+        self._advised = set[str]()  # topics
+        self._suits_factors = Tensors(spec.settings.shapes).are_mostly_wide
         self._close_at_s = math.inf
         self._publish_at_s = -math.inf
         self._name_awaited_at_s = math.inf
@@ -280,7 +285,8 @@ class Communicator:
                 self.worker.meet(self.now())
             elif message["do"] == "flush":
                 self._note_new_steps()
-                self._continuous_averaging.sender.flush(message["within_s"], message["overtime_s"])
+                overtime_s = message.get("overtime_s", 0.0)  # only in recordings up to format 8
+                self._continuous_averaging.sender.flush(message["within_s"], overtime_s)
             elif message["do"] == "drop":
                 self._continuous_averaging.drop_unsent_changes()
             elif message["do"] == "leave":
@@ -397,16 +403,16 @@ class Communicator:
                 reduction.free()
         if now_s >= self._publish_at_s:
             self._publish_at_s = now_s + PUBLISH_S
-            self.shared.publish_counters(
-                self.worker.context.stats.as_dict(), self.worker.peers.neighbours
-            )
+            stats = self.worker.context.stats
+            stats.mean_share, stats.mean_left_s = self.worker.method.progress_of_mean()
+            self.shared.publish_counters(stats.as_dict(), self.worker.peers.neighbours)
             self.shared.publish_progress(self.worker.run_progress)
             self.shared.cpu_ms = 1000 * time.process_time()
             self.records.flush()
             for finding in self._connection_events():
                 finding.deliver_to(self.worker)
             self._log_excluded_workers()
-            self._log_drift_advice()
+            self._log_advice()
 
     def _log_excluded_workers(self) -> None:
         """Log, once for each worker, that its updates are left out of the average as outliers."""
@@ -417,13 +423,16 @@ class Communicator:
                 "others, so its changes are left out. Check its learning rate and its data"
             )
 
-    def _log_drift_advice(self) -> None:
-        """Log once that the correction of drift is missing, or has no effect."""
+    def _log_advice(self) -> None:
+        """Log once that the correction of drift is missing, or that gossip would do better."""
         stats = self.worker.context.stats
-        advice = describe_drift(vars(stats))
-        if advice and stats.means >= ROUNDS_TO_ADVISE and not self._has_mentioned_drift:
-            self._has_mentioned_drift = True
-            say(f"worker {self.spec.me}: {advice}")
+        advice = {"drift": describe_drift(vars(stats))} if stats.means >= ROUNDS_TO_ADVISE else {}
+        if self._suits_factors and stats.means >= LEAST_ROUNDS:
+            advice["links"] = advise_gossip(stats.link_bits)
+        for topic, text in advice.items():
+            if text and topic not in self._advised:
+                self._advised.add(topic)
+                say(f"worker {self.spec.me}: {text}")
 
     def _deliver_mean(
         self, round: int, result: np.ndarray[Any, Any], reduction: TreeAllReduce

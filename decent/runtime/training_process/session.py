@@ -52,7 +52,7 @@ from decent.system.resources import cores
 from decent.topology import Topology
 from decent.transport import configured
 from decent.worker import CheckpointSpan, Limits
-from decent.worker.continuous.sender import MUCH_UNSENT
+from decent.worker.continuous.sender import NOTABLY_UNSENT
 from decent.worker.ledger.probes import RandomProjections, StepMeter
 from decent.worker.memos import ReceivedMemo
 from decent.worker.wire import messages as m
@@ -621,16 +621,16 @@ class PeerSession(Session):
         self._communicator.send(do="memos")
         return [ReceivedMemo(*each) for each in self._communicator.wait_for("memos")["memos"]]
 
-    def flush(self, within_s: float, overtime_s: float = 0.0) -> None:
+    def flush(self, within_s: float) -> None:
         """Start sending the peers all changes that are still unsent (see `Sender.flush`)."""
         self._model_sync.sync()
         if self._is_continuous:
-            self._communicator.send(do="flush", within_s=within_s, overtime_s=overtime_s)
+            self._communicator.send(do="flush", within_s=within_s)
 
     @property
     def has_much_unsent(self) -> bool:
-        """Whether the common model lacks much of what this worker has learned."""
-        return self._shared.counters()["unsent_share"] > MUCH_UNSENT
+        """Whether the common model lacks much of what this worker or a peer has learned."""
+        return self.met_step < 0 or self._shared.counters()["unsent_share"] > NOTABLY_UNSENT
 
     @property
     def exchanged_bytes(self) -> float:
@@ -886,6 +886,7 @@ def communicator_spec(
         configured.run_settings(config, layout.numel, np.dtype(layout.dtype).itemsize, apart),
         run=world.run,
         digest=layout.digest,
+        shapes=layout.shapes,
         steps=steps,
         codec=method.codec,
         heals=method.config.heals and topology.family == method.config.topology.name,

@@ -25,6 +25,7 @@ from torch import Tensor
 from decent.errors import ConfigError
 from decent.simulation.rounds.encoding import Encoding
 from decent.worker.codecs import Codec, Sign, TopK
+from decent.worker.gossip.blocks import Shapes
 
 Ints = NDArray[np.int64]
 DENSE_SHARE = 0.05
@@ -154,12 +155,12 @@ class EncodingChannel(Channel, ABC):
         q_i = Q(x_i − z)        x_i += W_ij (q_j − q_i)        z += (q_i + q_j)/2
     """
 
-    def __init__(self, n: int, codec: Codec) -> None:
+    def __init__(self, n: int, codec: Codec, shapes: Shapes = ()) -> None:
         super().__init__(n)
         self.bytes = np.zeros(n, dtype=np.int64)
         """sent by each worker of this process, without headers"""
         self.codec = codec
-        self._encoding = Encoding.of(codec)
+        self._encoding = Encoding.of(codec, shapes)
         self._mixes = 0  # in this round; each has its own z
         self._z: dict[int, dict[tuple[int, ...], Tensor]] = defaultdict(dict)
 

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from decent.errors import ProtocolError
 from decent.worker.codecs import Array, Codec, DType, EncodedChunk, Sign, TopK
+from decent.worker.gossip.blocks import Shapes, Tensors
 from decent.worker.gossip.compressor import Compressed
 
 POSITION = np.dtype(np.uint32)
@@ -39,10 +40,10 @@ class Encoding:
     share: float = 1.0
 
     @classmethod
-    def of(cls, codec: Codec) -> Encoding:
-        """Return the encoding for a codec of the configuration."""
+    def of(cls, codec: Codec, shapes: Shapes = ()) -> Encoding:
+        """Return the encoding for a codec of the configuration, and a model with these `shapes`."""
         if isinstance(codec, Compressed):
-            return _OwnEncoding(codec)
+            return _OwnEncoding(codec=codec, tensors=Tensors(shapes))
         if isinstance(codec, TopK):
             return cls(share=codec.share)
         return cls(_Signs() if isinstance(codec, Sign) else codec)
@@ -97,16 +98,18 @@ class Encoding:
         return decoded, np.array([payload.nbytes for payload in payloads])
 
 
+@dataclass(frozen=True, kw_only=True)
 class _OwnEncoding(Encoding):
     """Sends just the bytes of a user's compressor."""
 
     codec: Compressed
+    tensors: Tensors
 
     def encode(self, row: Tensor) -> Array:
-        return self.codec.compress(row.numpy(force=True))
+        return self.codec.compress(row.numpy(force=True), self.tensors.blocks)
 
     def decode(self, payload: Array, like: Tensor) -> Tensor:
-        return like.new_tensor(self.codec.expand(payload, like.shape[1]))
+        return like.new_tensor(self.codec.expand(payload, like.shape[1], self.tensors.blocks))
 
 
 def numpy_dtype(tensor: Tensor) -> DType:

@@ -64,7 +64,8 @@ def training(config: Config, trainer: Trainer) -> Iterator[tuple[MeasuredGossip,
     gossip = RoundsGossip(config, trainer, topology)
     with gossip:
         codec = make_codec(config)
-        channel = RealChannel(trainer.worker, topology.n, codec, gossip.exchange)
+        shapes = Layout.of(trainer.model).shapes
+        channel = RealChannel(trainer.worker, topology.n, codec, gossip.exchange, shapes)
         problem = _make_problem(config, trainer, topology, start, channel)
         yield gossip, _run_rounds(config, trainer, gossip, method, problem)
 

@@ -18,6 +18,7 @@ from decent.simulation.rounds.channel import (
 )
 from decent.simulation.rounds.encoding import Encoding, numpy_dtype
 from decent.worker.codecs import Array, Codec
+from decent.worker.gossip.blocks import Shapes
 from decent.worker.parcels import LAST_LABEL
 
 Exchange = Callable[[Mapping[int, bytes], Sequence[int], int], dict[int, bytes]]
@@ -31,8 +32,10 @@ class RealChannel(EncodingChannel):
     run the same rounds end with an error.
     """
 
-    def __init__(self, me: int, n: int, codec: Codec, exchange: Exchange) -> None:
-        super().__init__(n, codec)
+    def __init__(
+        self, me: int, n: int, codec: Codec, exchange: Exchange, shapes: Shapes = ()
+    ) -> None:
+        super().__init__(n, codec, shapes)
         self.me = me
         self.workers = np.array([me])
         self._others = [worker for worker in range(n) if worker != me]

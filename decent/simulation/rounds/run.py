@@ -111,7 +111,8 @@ class RoundsRun(StackedRun):
         self._model_bytes = points[0].nbytes
         self.clocks = Clocks(config, self.topology)
         codec = make_codec(config)
-        self.channel = SimulatedChannel(self.clocks, codec)
+        shapes = getattr(self.objective, "shapes", ())  # of a model
+        self.channel = SimulatedChannel(self.clocks, codec, shapes)
         self.problem = Problem(
             self.objective,
             mixing_matrices(config, self.topology),

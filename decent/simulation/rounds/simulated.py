@@ -29,6 +29,7 @@ from decent.simulation.rounds.channel import (
 from decent.simulation.rounds.encoding import Encoding, numpy_dtype
 from decent.topology import Link, Topology
 from decent.worker.codecs import Codec
+from decent.worker.gossip.blocks import Shapes
 
 Floats = NDArray[np.float64]
 DRAWN_STEPS = 64
@@ -109,8 +110,8 @@ class Clocks:
 class SimulatedChannel(EncodingChannel):
     """A channel between workers of this process, whose steps and messages advance `clocks`."""
 
-    def __init__(self, clocks: Clocks, codec: Codec) -> None:
-        super().__init__(len(clocks.now_s), codec)
+    def __init__(self, clocks: Clocks, codec: Codec, shapes: Shapes = ()) -> None:
+        super().__init__(len(clocks.now_s), codec, shapes)
         self.clocks = clocks
 
     def count_steps(self, workers: Tensor) -> None:

@@ -137,6 +137,7 @@ class SendBudget:
             return
         values = replica.slots.values * (2 / collectors if collectors else 1)
         link_s = values / 8 / self.bytes_per_second(step_s)
+        self._context.stats.link_bits = len(replica.live_peers) * step_s / link_s
         work_s = self.dense_round_s if replica.has_dense_code else self.least_round_s
         if max(link_s, work_s) > BOUND_STEPS * step_s:
             self._context.stats.link_bound_rounds += link_s > work_s

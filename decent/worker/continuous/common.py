@@ -8,6 +8,7 @@ model is kept in pieces, in 32 bits for each value, or in 64 for a piece with a 
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections.abc import Callable
 
 import numpy as np
@@ -30,6 +31,11 @@ WIDER = 4
 """Pieces for the dense code may be so many times as large, because each costs a fixed time."""
 
 
+def widest_piece(chunk: int) -> int:
+    """Return the most chunks of this size in a piece for the dense code."""
+    return max(1, min(WIDER * MOST_CHUNKS, WIDER * PIECE // chunk))
+
+
 class CommonModel:
     """A worker's fixed-point copy of the common model. It is empty until `copy_from` or `clear`.
 
@@ -42,16 +48,21 @@ class CommonModel:
         self._slots = slots
         step = max(1, min(MOST_CHUNKS, PIECE // slots.chunk))
         if least_pieces:
-            widest = min(WIDER * MOST_CHUNKS, WIDER * PIECE // slots.chunk)
-            step = max(1, min(widest, math.ceil(slots.chunks / least_pieces)))
+            step = min(widest_piece(slots.chunk), math.ceil(slots.chunks / least_pieces))
         starts = range(0, slots.chunks, step)
-        self.chunks = [range(start, min(start + step, slots.chunks)) for start in starts]
-        self.spans = [
-            slice(slots.slice_of(each[0]).start, slots.slice_of(each[-1]).stop)
-            for each in self.chunks
-        ]
+        self.divide([range(start, min(start + step, slots.chunks)) for start in starts])
         self.pieces: list[Array] = []
         self._room: dict[int, int] = {}  # by piece: what can surely be added without an overflow
+
+    def divide(self, chunks: list[range]) -> None:
+        """Set the `chunks` of each piece, while the model is empty."""
+        self.chunks = chunks
+        slice_of = self._slots.slice_of
+        self.spans = [slice(slice_of(each[0]).start, slice_of(each[-1]).stop) for each in chunks]
+
+    def piece_at(self, position: int) -> int:
+        """Return the piece that has the value at this `position`."""
+        return bisect_right(self.spans, position, key=lambda span: span.start) - 1
 
     def size(self, piece: int) -> int:
         """Return the number of parameters in the model piece `piece`."""
@@ -91,15 +102,14 @@ class CommonModel:
     def add(self, piece: int, update: SparseVector | DenseVector, sign: int = 1) -> None:
         """Add an update to the model piece `piece`; with the `sign` −1, subtract it."""
         if isinstance(update, DenseVector):
-            update.add_to(self.make_room(piece, update), sign, self._run or run_here)
+            update.add_to(self.make_room(piece, update.largest), sign, self._run or run_here)
             return
         sums = self.pieces[piece][update.positions] + sign * update.integers
         self._writable_piece(piece, sums)[update.positions] = sums
 
-    def make_room(self, piece: int, update: DenseVector) -> Array:
-        """Return the integers of a piece, wide enough for the caller to add `update`."""
+    def make_room(self, piece: int, largest: int) -> Array:
+        """Return the integers of a piece, wide enough for the caller to add up to `largest`."""
         values = self.pieces[piece]
-        largest = update.largest
         room = self._room.get(piece, -1) - largest
         if room < 0 or not values.flags.writeable:
             reach = max(int(values.max()), -int(values.min())) + largest

@@ -17,13 +17,15 @@ In a large run, updates take a second hop through collectors (see `blocks`).
 
 At the end, each worker sends what is left of its difference, for a limited time. When all have the
 same updates, the final merge only confirms by a checksum that they have the same model. If the
-merge is cheap (`Limits.merges_whole`), it takes the exact mean of all x_i instead.
+merge is cheap (`Limits.merges_whole`), it takes the exact mean of all x_i instead. If much is
+unsent, it takes their mean on a coarse grid, which costs far fewer bits than sending all the rest.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace as replace_fields
 from typing import Any
 
 import msgspec
@@ -40,7 +42,6 @@ from decent.worker.continuous.replica import PeerState, Replica
 from decent.worker.continuous.sender import Sender
 from decent.worker.continuous.sparse import SparseVector
 from decent.worker.continuous.step_size import StepSize
-from decent.worker.means.encoding import Encoding
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.peers.peer import Peer
 from decent.worker.progress import ProgressTracker
@@ -75,6 +76,8 @@ class ContinuousMeans:
         self.replica = Replica(context, slots, peers, lr_power)
         self.sender = Sender(self.replica, progress, wait)
         self.recovery = Recovery(self.replica, self._on_model_downloaded)
+        self.merges_coarsely = False
+        """whether this worker gives the merge its own model, because much was unsent"""
         self._on_joined = on_joined
         self._progress = progress
         self._wait = wait
@@ -279,6 +282,7 @@ class ContinuousMeans:
             "yields": replica.breaks.yields,
             "checks": history.model_version.checks if any(replica.breaks.forks) else (),
             "catches_up": replica.catches_up,
+            "needs_mean": self.sender.needs_mean or self.merges_coarsely,
             "collects": self.sender.can_aggregate,
             "dropped": context.stats.left_out.get(str(context.me), 0),
         }
@@ -461,6 +465,17 @@ class ContinuousMeans:
                 return 0
         return step
 
+    @property
+    def needs_mean(self) -> bool:
+        """True if the common model lacks much of what this worker or a peer has learned."""
+        return self.sender.needs_mean or any(each.needs_mean for each in self.replica.statuses())
+
+    @property
+    def delays_meetings(self) -> bool:
+        """True while this step's updates are on their way. A meeting is cheaper after them."""
+        has_flushed = self.sender.is_flushing or self.sender.flushed == self._progress.step
+        return has_flushed and not (self.sender.ending or self.synchronised_step)
+
     def drop_unsent_changes(self) -> None:
         """Give up the changes that this worker has not sent."""
 
@@ -496,7 +511,8 @@ class ContinuousMeans:
         """Note that training is over, and the final merge follows."""
         if not self._merges:
             self._merges = True
-            self.sender.end(sends_rest=not self._merges_whole_models, has_overtime=True)
+            has_overtime = not self.context.limits.shortens_ends
+            self.sender.end(not self._merges_whole_models, has_overtime)
 
     @property
     def open(self) -> bool:
@@ -533,7 +549,8 @@ class ContinuousMeans:
         """Decide what this worker contributes to the final merge."""
         if self._fixed or not self._has_final_updates():
             return
-        if self._merges_whole_models:
+        self.merges_coarsely = self.needs_mean and not self._merges_whole_models
+        if self._merges_whole_models or self.merges_coarsely:
             self.replica.give_up_held()
             self._report = self._report_unsent_changes()
         else:
@@ -555,7 +572,7 @@ class ContinuousMeans:
         """Set up the final `merge` to average whole models, or only to compare their checksums."""
         merge.report = self._report
         if self._report is None:
-            merge.encoding = Encoding(reference=merge.vector, is_result=True)
+            merge.encoding = replace_fields(merge.encoding, reference=merge.vector, is_result=True)
 
     def common_pieces(self) -> Iterator[tuple[int, Array]]:
         """Yield each piece of the common model with its start; without one, of the parameters."""

@@ -311,7 +311,7 @@ class Replica:
             both = (update, UNIT), (held, factor * UNIT)
             change = both if part else both[:1]
             earlier = self.slots.before_dense_change(chunks, change)
-            common = self.common.make_room(piece, update)
+            common = self.common.make_room(piece, update.largest)
             own = self.slots.array[0, self.common.spans[piece]]
             dense.receive(common, own, earlier, *both, self.context.run_loop)
             for scaled in change:

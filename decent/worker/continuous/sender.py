@@ -5,7 +5,8 @@ a local step, and is planned to take as long as a step. If steps are too short f
 model is too large, or a GPU copies its values only every few steps, a round takes several steps.
 
 After the last step, further rounds send what is left, for a limited time. A *flush* does the same
-after any step. Both get *overtime* while much of what this worker has learned is unsent.
+after any step. If much is still unsent then, the workers take a mean of their models. Recordings up
+to format 8 have *overtime* in its place.
 """
 
 from __future__ import annotations
@@ -49,6 +50,8 @@ FLUSH_ROUNDS = 4
 """the maximum length of a flush, in sparse rounds that send all that they can, or in dense bits"""
 MUCH_UNSENT = 0.25
 """With a larger `Stats.unsent_share`, the common model is far worse than the workers' own."""
+NOTABLY_UNSENT = 0.05
+"""From this share on, a mean of these is worth its time."""
 
 
 def end_s(training_s: float) -> float:
@@ -110,7 +113,7 @@ class Sender:
         self._round: SendRound | None = None
         self._outbox = Outbox(replica)
         self._budget = SendBudget(
-            replica, self._outbox.limit, lambda: self.ending or self._is_flushing
+            replica, self._outbox.limit, lambda: self.ending or self.is_flushing
         )
         self._began_s: float | None = None  # when the first round began
         self._end_s: float | None = None  # when the last round has to begin
@@ -130,6 +133,13 @@ class Sender:
         is_reading = not replica.complete and (replica.came_late or replica.catches_up)
         is_behind = is_reading or self._context.staleness.is_behind
         return 0.0 if is_behind or replica.screen.dropped else self.weight
+
+    @property
+    def needs_mean(self) -> bool:
+        """True if the common model lacks much of what this worker has learned."""
+        context = self._context
+        is_notable = context.stats.unsent_share > NOTABLY_UNSENT and not self._has_dropped_rest
+        return is_notable and context.limits.shortens_ends
 
     def weights(self) -> list[float]:
         """Return the weights of this worker and of the peers that are not dead."""
@@ -173,7 +183,7 @@ class Sender:
         self._has_dropped_rest = True
 
     @property
-    def _is_flushing(self) -> bool:
+    def is_flushing(self) -> bool:
         return self._flush is not None and self._flush.step == self._progress.step
 
     @property
@@ -184,7 +194,7 @@ class Sender:
     def _has_work(self) -> bool:
         """True if changes of this worker are to be sent."""
         is_due = self._context.clock.steps >= self.next_step
-        return bool(self._round or self.ending or self._is_flushing or is_due)
+        return bool(self._round or self.ending or self.is_flushing or is_due)
 
     def resume_final_flush(self) -> None:
         """Resume sending after the end of training, because there are new unsent changes."""
@@ -375,7 +385,7 @@ class Sender:
         report = self._progress.reports.get(status.src)
         part = report.training.part if report else None
         if part is not None and not status.report.step:
-            is_too_late = self._is_flushing and self._context.clock.steps > LAG
+            is_too_late = self.is_flushing and self._context.clock.steps > LAG
             if is_too_late or not part.share:
                 return False
         return bool(status.root)
@@ -495,7 +505,7 @@ class Sender:
         replica = self._replica
         if not replica.is_large or self._context.limits.merges_whole:
             return False
-        is_pausing = self.ending or self._is_flushing or self._has_flushed
+        is_pausing = self.ending or self.is_flushing or self._has_flushed
         return replica.can_send and not (is_pausing or replica.screen.holds)
 
     def _choose_collectors(self, round_s: float) -> list[int]:
@@ -613,7 +623,7 @@ class Sender:
         self._round_step = context.clock.steps
         self.next_step = context.clock.steps + steps
         seconds = self.round_s
-        if self._is_flushing and not self.ending:  # no longer than the processor needs for it
+        if self.is_flushing and not self.ending:  # no longer than the processor needs for it
             seconds = min(seconds, max(least_s, self._budget.sparse_model_s))
         if self.is_hurrying:
             bits = self._hurried_bits if self._replica.has_dense_code else 0
@@ -663,7 +673,7 @@ class Sender:
             if round.found and not is_all_sent:  # else more time would not help
                 stats.unsent_share = round.left / (round.left + stats.sent_squared)
         is_all_sent &= self._sum_due_s == math.inf
-        if self._flush is not None and self._is_flushing and round.steps == context.clock.steps:
+        if self._flush is not None and self.is_flushing and round.steps == context.clock.steps:
             self._count_flush_round(self._flush, round, is_all_sent)
         if self._end_s is not None:
             self.done = is_all_sent or self._is_late(self._end_s, self._overtime_s)

@@ -1,7 +1,8 @@
 """One end of an edge: what it sends in an exchange, and how it mixes that with the peer's half.
 
-Both ends keep the same vector z, in integers. With Q the code of continuous means (`dense`, or
-`sparse` where that does not suit), and a the peer's share of the two weights, an exchange is
+Both ends keep the same vector z, in integers. Q is the code of continuous means (`dense`, or
+`sparse` where that does not suit), or on a slow link `factors`. With a the peer's share of the two
+weights, an exchange is
 
     q_i = Q(x_i − z)        x_i += a·(q_j − q_i)        z += (1 − a)·q_i + a·q_j
 
@@ -29,10 +30,13 @@ from decent.worker.codecs import Codec
 from decent.worker.contacts.history import SAMPLE
 from decent.worker.context import Context
 from decent.worker.continuous import dense, sparse
-from decent.worker.continuous.common import LARGEST, UNIT, CommonModel
+from decent.worker.continuous.common import LARGEST, UNIT, CommonModel, widest_piece
 from decent.worker.continuous.dense import Changes, DenseVector
 from decent.worker.continuous.sparse import SparseVector
-from decent.worker.gossip.compressor import Compressed
+from decent.worker.gossip import factors
+from decent.worker.gossip.blocks import Block, Tensors
+from decent.worker.gossip.compressor import Compressed, describe_large_error
+from decent.worker.gossip.factors import FactorVector
 from decent.worker.slots import Array, Slots
 from decent.worker.wire import messages as m
 from decent.worker.wire.frames import largest_frame
@@ -49,8 +53,23 @@ FAR = 3.0
 """After a break, z has to approach the models if it is so many times as far away as usual."""
 CHECKED = 64
 """the approximate number of values of z that the ends compare in an exchange"""
+IN_FACTORS = 3
+"""the `layers` of a half in that code"""
+ERROR_WEIGHT = 0.25
+"""of the latest exchange in the mean error of a user's compressor"""
+FACTORS_BELOW = 1e4
+"""A larger distance could overflow while it is factored."""
 
-Vector = DenseVector | SparseVector
+Vector = DenseVector | SparseVector | FactorVector
+
+
+class Coded(NamedTuple):
+    """Changes in some code, which has `left` out this share of their squared norm."""
+
+    layers: m.Layers | int
+    payload: Array
+    vector: Vector
+    left: float
 
 
 class Half(NamedTuple):
@@ -85,8 +104,14 @@ class EdgeModel:
     """
 
     def __init__(
-        self, context: Context, slots: Slots, is_first: bool, codec: Codec | None = None
+        self,
+        context: Context,
+        slots: Slots,
+        is_first: bool,
+        codec: Codec | None = None,
+        tensors: Tensors | None = None,
     ) -> None:
+        self._tensors = tensors or Tensors()
         self._own_code = codec if isinstance(codec, Compressed) else None
         self._is_first = is_first
         self._context = context
@@ -97,6 +122,12 @@ class EdgeModel:
         if self._own_code:  # which may need as many bytes as the values have
             pieces = slots.chunks
         self.z = CommonModel(slots, context.run_loop if self.has_dense_code else None, pieces)
+        may_factor = self.has_dense_code and context.limits.sends_factors and not self._own_code
+        self.has_factors = may_factor and self._tensors.are_mostly_wide
+        if self.has_factors or (self._own_code and self._own_code.takes_tensors):
+            most = widest_piece(slots.chunk) * 9 // 8  # which a frame holds too, in two bits
+            usual = len(self.z.chunks[0])
+            self.z.divide([*self._tensors.pieces(slots.chunk, slots.chunks, usual, most)])
         self.generation = 0
         self.pieces = [Piece() for _ in self.z.spans]
 
@@ -128,8 +159,13 @@ class EdgeModel:
             values = values[:: values.size // CHECKED | 1].astype(np.int64)
         return m.checksum(values)
 
-    def encode(self, piece: int, weight: float, may_mix: bool = True) -> Half | None:
-        """Return this end's half of the next exchange, or None if training has diverged."""
+    def encode(
+        self, piece: int, weight: float, may_mix: bool = True, factor_bits: float = 0.0
+    ) -> Half | None:
+        """Return this end's half of the next exchange, or None if training has diverged.
+
+        With `factor_bits`, it is to be in factors that take so many bits for each value.
+        """
         slots = self._slots
         if len(slots.array) > 1:
             for chunk in self.z.chunks[piece]:
@@ -153,19 +189,24 @@ class EdgeModel:
             weight = 1.0
         if mixes and self._own_code:
             return self._own_half(piece, changes, weight, self._own_code)
-        layers, payload, vector, left = self._compress(changes, bits=1 if mixes else 2)
+        coded = self._in_factors(piece, changes, factor_bits) if mixes and factor_bits else None
+        layers, payload, vector, left = coded or self._compress(changes, bits=1 if mixes else 2)
         return Half(m.Terms(layers, weight, mixes, self.checksum(piece), left), payload, vector)
 
     def _own_half(
         self, piece: int, changes: Changes, weight: float, code: Compressed
     ) -> Half | None:
         """Return a half in the user's code, or None if its values have diverged."""
-        payload = code.compress(changes.values) if changes.norm else np.zeros(0, np.uint8)
+        payload = np.zeros(0, np.uint8)
+        if changes.norm:
+            payload = code.compress(changes.values, self._blocks(piece))
         if payload.nbytes > largest_frame(self._slots.chunk, self._slots.array.dtype):
             raise ConfigError(
                 f"the compressor {code.title} has made {payload.nbytes:,} bytes of "
                 f"{changes.values.size:,} values",
-                remedy="use fewer bytes than the values have",
+                remedy="use at most two bits for each value"
+                if code.takes_tensors
+                else "use fewer bytes than the values have",
             )
         terms = m.Terms(min(1, payload.size), weight, True, self.checksum(piece))
         try:
@@ -174,7 +215,13 @@ class EdgeModel:
             return None
         assert isinstance(half.vector, SparseVector)
         left = _share_left(changes, half.vector)
-        return half._replace(terms=msgspec.structs.replace(terms, left=left))
+        stats = self._context.stats
+        stats.compressor_error += ERROR_WEIGHT * (math.sqrt(left) - stats.compressor_error)
+        self._context.why_diverging = describe_large_error(code.title, stats.compressor_error)
+        return half._replace(terms=msgspec.structs.replace(terms, left=min(1.0, left)))
+
+    def _blocks(self, piece: int) -> list[Block]:
+        return self._tensors.blocks_in(self.z.spans[piece])
 
     def _approach(self, changes: Changes, before: float) -> tuple[Changes, float | None]:
         """Return what to send while z approaches the model, and the new `Piece.distance`."""
@@ -189,20 +236,33 @@ class EdgeModel:
             changes = _in_thirds(changes.values, largest)
         return changes, distance
 
-    def _compress(self, changes: Changes, bits: int) -> tuple[m.Layers | int, Array, Vector, float]:
-        """Return the layers, payload and vector of a half, and the share that it leaves out."""
+    def _in_factors(self, piece: int, changes: Changes, bits: float) -> Coded | None:
+        """Return `changes` as factors, or None if they need another code."""
+        if not RESOLUTION < changes.norm < FACTORS_BELOW:
+            return None
+        blocks = self._blocks(piece)
+        encoded = factors.encode(changes.values, blocks, bits, RESOLUTION)
+        if encoded is None or 8 * encoded[0].size > changes.values.size:
+            return None  # signs are smaller, as for a piece with only biases
+        payload, removed = encoded
+        left = min(1.0, max(0.0, 1 - removed / changes.norm**2))
+        return Coded(IN_FACTORS, payload, factors.decode(payload, blocks), left)
+
+    def _compress(self, changes: Changes, bits: int) -> Coded:
+        """Return `changes` in the dense code, or else in the sparse one."""
         if self.has_dense_code:
             encoded = dense.encode_if_suited(changes, bits, RESOLUTION, self._context.run_loop)
             if encoded is not None:
                 vector, error = encoded
                 left = min(1.0, error / changes.norm) ** 2 if changes.norm else 0.0
-                return vector.bits, vector.payload, vector, left
+                return Coded(vector.bits, vector.payload, vector, left)
         limit = largest_frame(self._slots.chunk, self._slots.array.dtype)
         share = sparse.density_for_bits(bits)
         largest = sparse.encode_within(changes.values, share, RESOLUTION, limit)
         if largest is None:
-            return 0, np.zeros(1, np.uint8), _no_change(), 0.0
-        return largest.layers, largest.payload, largest.vector, _share_left(changes, largest.vector)
+            return Coded(0, np.zeros(1, np.uint8), _no_change(), 0.0)
+        left = min(1.0, _share_left(changes, largest.vector))
+        return Coded(largest.layers, largest.payload, largest.vector, left)
 
     def decode(self, piece: int, terms: m.Terms, payload: Array) -> Half:
         """Decode a half of an exchange. Raises ProtocolError if it is malformed."""
@@ -215,7 +275,10 @@ class EdgeModel:
         if not terms.layers:
             return Half(terms, payload, _no_change())
         if terms.mixes and self._own_code:
-            return Half(terms, payload, _in_integers(self._own_code.expand(payload, size)))
+            values = self._own_code.expand(payload, size, self._blocks(piece))
+            return Half(terms, payload, _in_integers(values))
+        if terms.layers == IN_FACTORS and self.has_factors:
+            return Half(terms, payload, factors.decode(payload, self._blocks(piece)))
         if not self.has_dense_code:
             raise ProtocolError("malformed exchange: this model has no dense code")
         return Half(terms, payload, dense.decode(terms.layers, payload, size))
@@ -246,7 +309,9 @@ class EdgeModel:
         return given, taken
 
     def _add_to_z(self, piece: int, vector: Vector) -> None:
-        if isinstance(vector, DenseVector) or vector.positions.size:
+        if isinstance(vector, FactorVector):
+            vector.add_to(self.z.make_room(piece, vector.largest))
+        elif isinstance(vector, DenseVector) or vector.positions.size:
             self.z.add(piece, vector)
 
     def _take(self, piece: int, taken: Vector, own: Vector, factor: float) -> None:
@@ -258,7 +323,7 @@ class EdgeModel:
         if isinstance(taken, DenseVector) and isinstance(own, DenseVector) and mix == [0.5]:
             change = (taken, UNIT), (own, factor)
             earlier = slots.before_dense_change(chunks, change)
-            z = self.z.make_room(piece, taken)
+            z = self.z.make_room(piece, taken.largest)
             dense.receive(z, slots.array[0, span], earlier, *change, self._context.run_loop)
             for scaled in change:
                 slots.instrument.on_dense(chunks, *scaled)
@@ -287,6 +352,9 @@ class EdgeModel:
     def restore(self, state: dict[str, Any]) -> None:
         """Continue from a checkpoint."""
         self.generation = state["generation"]
+        if [each.size for each in state["z"]] != [*map(self.z.size, range(len(self.pieces)))]:
+            self._restore_other_pieces(state["z"])
+            return
         self.z.set_pieces(list(state["z"]))
         for piece, (number, *stored, distance, distances) in enumerate(state["pieces"]):
             sent, previous = (
@@ -294,6 +362,11 @@ class EdgeModel:
                 for each in stored
             )
             self.pieces[piece] = Piece(number, sent, previous, distance, distances)
+
+    def _restore_other_pieces(self, stored: list[Array]) -> None:
+        """Take a z in the pieces of format 8. If exchanges were open, the ends repair it."""
+        z = np.concatenate(stored) if stored else None
+        self.z.set_pieces([] if z is None else [z[span].copy() for span in self.z.spans])
 
 
 def _in_thirds(values: Array, largest: Array) -> Changes:
@@ -309,13 +382,15 @@ def _share_left(changes: Changes, sent: SparseVector) -> float:
     """Return the share of the squared norm of `changes` that `sent` does not carry."""
     values = sent.integers * RESOLUTION
     carried = float(values @ (2 * changes.values[sent.positions] - values))
-    return min(1.0, max(0.0, 1 - carried / changes.norm**2)) if changes.norm else 0.0
+    return max(0.0, 1 - carried / changes.norm**2) if changes.norm else 0.0
 
 
 def _sample(vector: Vector, size: int, stride: int) -> Array:
     """Return every `stride`-th value of a half."""
     if isinstance(vector, DenseVector):
         return vector.sample(0, stride, RESOLUTION)
+    if isinstance(vector, FactorVector):
+        return vector.part(0, size, RESOLUTION)[::stride]
     values = np.zeros(-(-size // stride))
     is_seen = vector.positions % stride == 0
     values[vector.positions[is_seen] // stride] = RESOLUTION * vector.integers[is_seen]

@@ -24,9 +24,12 @@ from typing import Any
 from decent.errors import ProtocolError
 from decent.worker.context import Context
 from decent.worker.continuous.common import UNIT
-from decent.worker.continuous.dense import DenseVector, payload_bytes
+from decent.worker.continuous.dense import payload_bytes
+from decent.worker.continuous.sparse import SparseVector
 from decent.worker.flow import ChunkStream, SendWindow
-from decent.worker.gossip.edge import EdgeModel, Half, Vector
+from decent.worker.gossip import choice
+from decent.worker.gossip.blocks import Tensors
+from decent.worker.gossip.edge import IN_FACTORS, EdgeModel, Half, Vector
 from decent.worker.pairs.mixing import ChunkMixer
 from decent.worker.peers.events import MERGING
 from decent.worker.peers.peer import Peer, Peers
@@ -58,6 +61,7 @@ class Edge:
     delay_s: float | None = None  # of the peer's latest half, plus the offset between the clocks
     late: set[int] = field(default_factory=set)  # open pieces that were sent again
     postponed: dict[int, m.Packet] = field(default_factory=dict)  # halves of the peer, by piece
+    link: choice.LinkMeter = field(default_factory=choice.LinkMeter)
 
     @property
     def is_idle(self) -> bool:
@@ -80,7 +84,9 @@ class EdgeGossip:
         is_paused: Callable[[], bool],
         while_mixing: Callable[[], AbstractContextManager[None]] = nullcontext,
         wait: StepWait | None = None,
+        tensors: Tensors | None = None,
     ) -> None:
+        self._tensors = tensors
         self.context = context
         self.mixing = mixing
         self.peers = peers
@@ -101,7 +107,8 @@ class EdgeGossip:
         self._waits = False  # for the guard of the state
 
     def _new_edge(self, peer: Peer) -> Edge:
-        model = EdgeModel(self.context, self.slots, self.context.me < peer.id, self.mixing.codec)
+        is_first = self.context.me < peer.id
+        model = EdgeModel(self.context, self.slots, is_first, self.mixing.codec, self._tensors)
         edge = self.edges[peer.id] = Edge(peer, model, self._new_stream(peer))
         self._turns.append(edge)
         return edge
@@ -212,6 +219,7 @@ class EdgeGossip:
             self._join_round(edge, edge.round + 1)
 
     def _join_round(self, edge: Edge, round: int) -> None:
+        edge.link.on_round(self.context.clock.steps)
         edge.round = round
         edge.round_step = self.context.clock.steps
         edge.is_wanted = False
@@ -317,6 +325,23 @@ class EdgeGossip:
         edge = self.edges.get(peer)
         return edge is None or (edge.is_idle and edge.round_step == self.context.clock.steps)
 
+    # the code
+
+    def signs_s(self) -> float:
+        """Return the time in which the slowest link would carry one exchange in signs."""
+        degree = max(1, len(self.peers.neighbours))
+        links = [each.link for each in self.edges.values() if each.peer.state != "dead"]
+        times_s = [choice.signs_s(self.context, each, self.slots.values, degree) for each in links]
+        return max(times_s, default=0.0) / degree
+
+    def _bits_of_factors(self, edge: Edge) -> float:
+        context = self.context
+        if not edge.model.has_factors or context.has_free_link_to(edge.peer.id):
+            return 0.0
+        degree = max(1, len(self.peers.neighbours))
+        round_trip_s = edge.peer.least_round_trip_s
+        return choice.bits_of_factors(context, edge.link, self.slots.values, degree, round_trip_s)
+
     # one exchange
 
     def _encode(self, edge: Edge, piece: int, is_answer: bool = False) -> bool:
@@ -327,7 +352,8 @@ class EdgeGossip:
         weight = 0.0 if context.staleness.is_behind else self._weight()
         # A peer that is behind answers with the weight 0. What it has sent earlier must not count.
         is_risky = (is_answer or not weight) and context.is_peer_behind(edge.peer.id)
-        half = model.encode(piece, weight, may_mix=not is_risky)
+        bits = self._bits_of_factors(edge)
+        half = model.encode(piece, weight, may_mix=not is_risky, factor_bits=bits)
         if half is None:
             context.fail_diverged()
             return False
@@ -338,7 +364,10 @@ class EdgeGossip:
         size = model.z.size(piece)
         value_s = costs.send_s + costs.receive_s
         least_s = context.unhurried_s(value_s * size, size / self.slots.values)
-        if not isinstance(half.vector, DenseVector):
+        if half.terms.layers == IN_FACTORS:
+            value_s = costs.in_factors_s(bits)
+            least_s = 0.0
+        elif isinstance(half.vector, SparseVector):
             value_s = costs.scan_s + costs.sparse_s * 2 * half.vector.positions.size / size
             least_s = 0.0
         work_s = max(least_s, (MESSAGE_S + value_s * size) / context.limits.effort)
@@ -436,12 +465,18 @@ class EdgeGossip:
         edge.delay_s = now_s - message.sent_s
         edge.free_s = now_s + min(message.busy_s, self.context.limits.silent_s)
         edge.late.discard(message.chunk)
+        transfer_s = None
         if message.delay_s is None:
             edge.stream.in_flight.pop(message.chunk, None)
         else:
             took_s = min(edge.delay_s + message.delay_s, m.LONGEST_S)
             edge.stream.on_reply(message.chunk, now_s - max(0.0, took_s))
-            self._wait.on_transfer(edge.peer.id, 2 * nbytes, took_s - edge.peer.least_round_trip_s)
+            transfer_s = took_s - edge.peer.least_round_trip_s
+            self._wait.on_transfer(edge.peer.id, 2 * nbytes, transfer_s)
+        ours = edge.model.pieces[message.chunk].sent
+        assert ours is not None
+        share = edge.model.z.size(message.chunk) / self.slots.values
+        edge.link.on_exchange(self.context, (nbytes + ours.payload.nbytes) / 2, share, transfer_s)
 
     def _complete(self, edge: Edge, piece: int, theirs: Half) -> None:
         context = self.context
@@ -469,6 +504,9 @@ class EdgeGossip:
                 edge.peer.id, piece, model.squared_distance(piece, ours, theirs)
             )
         context.stats.values_mixed += size
+        if ours.terms.layers == IN_FACTORS:
+            context.stats.factored_values += size
+            context.stats.factor_bytes += ours.payload.nbytes
         self.mixing.meter.count(size / self.slots.values, context.time)
         if edge.is_idle:
             context.stats.completed += 1
@@ -483,7 +521,7 @@ class EdgeGossip:
         ends = sorted([(context.me, context.epoch), (edge.peer.id, edge.peer.epoch)])
         root = hash((*ends, model.generation, piece)) % 2**52
         content = m.Content(root, origin, model.pieces[piece].number, 0, piece, 1)
-        if isinstance(vector, DenseVector):
+        if not isinstance(vector, SparseVector):
             context.instrument.on_dense_update(content, 0, model.z.chunks[piece], vector, UNIT)
         elif vector.positions.size:
             positions = vector.positions + model.z.spans[piece].start

@@ -1,31 +1,42 @@
-"""Send the chunks of a mean over all workers in a few bits, as differences to an edge's z.
+"""Send the chunks of a mean over all workers in a few bits, as differences to a vector z.
 
-z differs from edge to edge, but all workers need the same result. So a chunk is rounded once, to a
-grid that is finer than the distance between the models, and each edge carries it without further
-loss: as the number of grid steps from its own z, compressed with deflate.
+In gossip, z differs from edge to edge, but all workers need the same result. So a chunk is rounded
+once, to a grid that follows the distance between the models, and each edge carries it without
+further loss: as the number of grid steps from its own z, compressed with deflate. The grid does not
+depend on z, so its error is noise, which a model bears far better than the loss of small changes.
 
 The payload has a checksum of the values, the exponent of the step for each group, and these
-numbers, one plane of bytes after the other.
+numbers, one plane of bytes after the other. If all are below 16, a byte has two of them.
 """
 
 from __future__ import annotations
 
+import copy
+import math
 import zlib
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 
 from decent.worker.codecs import RAW_DEFLATE, DType, EncodedChunk
-from decent.worker.continuous.common import LARGEST, UNIT
+from decent.worker.continuous.common import LARGEST, UNIT, CommonModel
+from decent.worker.continuous.replica import Replica
 from decent.worker.gossip.exchanges import EdgeGossip
 from decent.worker.means.encoding import Encoding
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 from decent.worker.wire.messages import GROUP
 
-OF_DISTANCE, OF_VALUES = 1 / 2, 1 / 32
+FINE = 1 / 2, 1 / 32
 """the largest step, relative to the root mean squares of the distance to z and of the values. If
 the distance was usually larger during training, as before a decay of the rate, that counts"""
+COARSE = 4.0, 1 / 4
+"""the same for a mean that would take long"""
+FINE_BITS = 6
+COSTLY = 0.05
+"""A mean takes long if so many bits need this share of the training's time, on a slow link."""
 WITHOUT_DISTANCE = 2**-10
 """replaces both while no edge has measured the distance; about the precision of float16"""
 CHECK_BYTES = 8
@@ -34,77 +45,56 @@ SLOW = 1 / 3
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
-class EdgeEncoding(Encoding):
-    """The compression of a mean whose trees follow the edges of `gossip`, while that pauses."""
+class GridEncoding(Encoding, ABC):
+    """The compression of a mean in which both ends of a link know a vector z near the models."""
 
-    gossip: EdgeGossip
+    @abstractmethod
+    def _z(self, peer: int, span: slice, agreed: int) -> Array:
+        """Return the z that `peer` has too, in the chunk `span`; 0 without one."""
 
-    def _z(self, peer: int, span: slice) -> Array:
-        """Return the z of the edge to `peer` in the chunk `span`; 0 without one."""
-        edge = self.gossip.edges.get(peer)
-        if edge is None or not edge.model.z.pieces:
-            return np.zeros(1)
-        z = edge.model.z
-        piece = span.start // z.spans[0].stop
-        start = z.spans[piece].start
-        values: Array = z.pieces[piece][span.start - start : span.stop - start] * UNIT
-        return values
+    @abstractmethod
+    def _largest_steps(self, values: Array, span: slice) -> Array | None:
+        """Return the coarsest grid for each group of `values`, or None to send them unchanged."""
 
-    def slow_edges(self) -> list[m.Pair]:
-        # An edge that began later has had fewer rounds, however fast it is.
-        edges = {k: edge for k, edge in self.gossip.edges.items() if not edge.model.generation}
-        most = max((edge.round for edge in edges.values()), default=0)
-        me = self.gossip.context.me
-        slow = [peer for peer, edge in edges.items() if edge.round < SLOW * most]
-        return [(min(me, peer), max(me, peer)) for peer in slow]
+    @property
+    def _packs(self) -> bool:
+        """Whether a byte may have two numbers."""
+        return True
+
+    def _on_other_z(self, peer: int) -> None:
+        """Note that the z of `peer` has turned out to differ."""
 
     def encode(self, values: Array, span: slice, agreed: int) -> EncodedChunk | None:
         """Round `values` to their grid. In place of a payload, the result has the exponents."""
-        sees = self.gossip.context.local_peers.sees
-        usual = {
-            peer: edge.model.usual_distance(span.start // edge.model.z.spans[0].stop)
-            for peer, edge in self.gossip.edges.items()
-            if edge.peer.state != "dead" and not sees(peer) and edge.model.is_settled
-        }
-        peer = max(usual, key=usual.__getitem__, default=-1)
-        is_local = all(map(sees, self.gossip.peers.neighbours or self.gossip.peers))
-        if is_local or not np.abs(values).max() < LARGEST:
+        if self.unchanged or not np.abs(values).max() < LARGEST:
             return None
         exact = values.astype(np.float64)
-        if usual:
-            distance = np.maximum(usual[peer], _group_sizes(exact - self._z(peer, span)))
-            largest = np.minimum(OF_DISTANCE * distance, OF_VALUES * _group_sizes(exact))
-        else:
-            largest = WITHOUT_DISTANCE * _group_sizes(exact)
+        largest = self._largest_steps(exact, span)
+        if largest is None:
+            return None
         exponents = np.floor(np.log2(np.maximum(largest, UNIT))).astype(np.int8)
         steps = _steps(exponents, values.size)
         rounded = np.rint(exact / steps) * steps + 0.0  # without −0
         return EncodedChunk(rounded.astype(values.dtype), coded=exponents.view(np.uint8))
 
-    def payload_for(self, peer: int, values: Array, span: slice, coded: Array) -> Array:
-        z = self._z(peer, span)
+    def payload_for(
+        self, peer: int, values: Array, span: slice, coded: Array, agreed: int
+    ) -> Array:
+        z = self._z(peer, span, agreed)
         steps = _steps(coded.view(np.int8), values.size)
         numbers = (values / steps).astype(np.int64) - np.rint(z / steps).astype(np.int64)
         folded = (numbers << 1) ^ (numbers >> 63)  # 0, −1, 1, … become 0, 1, 2, …
         width = max(1, -(-int(folded.max()).bit_length() // 8))
         planes = folded.view(np.uint8).reshape(-1, 8).T[:width]
+        if folded.max() < 16 and self._packs and values.size > 1:
+            planes = np.append(planes, np.uint8(0))  # deflate needs a bit for each byte
+            planes = planes[:-1:2] | planes[1::2] << 4
         deflate = zlib.compressobj(1, wbits=RAW_DEFLATE, strategy=zlib.Z_RLE)
         check = m.checksum(values).to_bytes(CHECK_BYTES, "little")
         data = check + coded.tobytes() + deflate.compress(planes.tobytes()) + deflate.flush()
         if len(data) < values.nbytes:
             return np.frombuffer(data, np.uint8)
         return values.copy().view(np.uint8)
-
-    def for_newcomer(self, chunk: int) -> Array:
-        """Return a chunk of this worker's model for one that has no z: encoded, or the values."""
-        span = self.gossip.slots.slice_of(chunk)
-        values: Array = self.gossip.slots.array[0, span].copy()
-        encoded = self.encode(values, span, 0)
-        return (
-            values
-            if encoded is None
-            else self.payload_for(-1, encoded.values, span, encoded.payload)
-        )
 
     def coded_in(self, payload: Array, size: int) -> Array:
         return payload[CHECK_BYTES : CHECK_BYTES - (-size // GROUP)].copy()
@@ -114,7 +104,7 @@ class EdgeEncoding(Encoding):
     ) -> Array | None:
         if payload.nbytes == size * dtype.itemsize:
             return payload.view(dtype)
-        z = self._z(peer, span)
+        z = self._z(peer, span, agreed)
         exponents = self.coded_in(payload, size).view(np.int8)
         folded = _unpack(payload[CHECK_BYTES + exponents.size :], size)
         if folded is None:
@@ -124,10 +114,113 @@ class EdgeEncoding(Encoding):
             numbers = ((folded >> 1) ^ -(folded & 1)) + np.rint(z / steps).astype(np.int64)
             values: Array = (numbers * steps).astype(dtype)
         if m.checksum(values) != int.from_bytes(payload[:CHECK_BYTES].tobytes(), "little"):
-            if peer in self.gossip.edges:
-                self.gossip.repair(peer)
+            self._on_other_z(peer)
             return None
         return values
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class EdgeEncoding(GridEncoding):
+    """For a mean whose trees follow the edges of `gossip`, while that pauses."""
+
+    gossip: EdgeGossip
+
+    def _z(self, peer: int, span: slice, agreed: int) -> Array:
+        edge = self.gossip.edges.get(peer)
+        if edge is None or not edge.model.z.pieces:
+            return np.zeros(1)
+        return _part_of(edge.model.z, span)
+
+    def _largest_steps(self, values: Array, span: slice) -> Array | None:
+        is_free = self.gossip.context.has_free_link_to
+        if all(map(is_free, self.gossip.peers.neighbours or self.gossip.peers)):
+            return None
+        usual = {
+            peer: edge.model.usual_distance(edge.model.z.piece_at(span.start))
+            for peer, edge in self.gossip.edges.items()
+            if edge.peer.state != "dead" and not is_free(peer) and edge.model.is_settled
+        }
+        if not usual:
+            return WITHOUT_DISTANCE * _group_sizes(values)
+        peer = max(usual, key=usual.__getitem__)
+        distance = np.maximum(usual[peer], _group_sizes(values - self._z(peer, span, 0)))
+        return _steps_within(COARSE if self._is_costly() else FINE, distance, values)
+
+    def _is_costly(self) -> bool:
+        context = self.gossip.context
+        steps = self.gossip.signs_s() / (context.clock.step_s or math.inf)
+        is_long = steps > 2 and FINE_BITS * steps > COSTLY * context.clock.steps
+        return is_long and context.limits.shortens_ends
+
+    @property
+    def _packs(self) -> bool:
+        return self.gossip.context.limits.shortens_ends
+
+    def _on_other_z(self, peer: int) -> None:
+        if peer in self.gossip.edges:
+            self.gossip.repair(peer)
+
+    def slow_edges(self) -> list[m.Pair]:
+        # An edge that began later has had fewer rounds, however fast it is.
+        edges = {k: edge for k, edge in self.gossip.edges.items() if not edge.model.generation}
+        most = max((edge.round for edge in edges.values()), default=0)
+        me = self.gossip.context.me
+        slow = [peer for peer, edge in edges.items() if edge.round < SLOW * most]
+        return [(min(me, peer), max(me, peer)) for peer in slow]
+
+    def for_newcomer(self, chunk: int) -> Array:
+        """Return a chunk of this worker's model for one that has no z: encoded, or the values."""
+        span = self.gossip.slots.slice_of(chunk)
+        values: Array = self.gossip.slots.array[0, span].copy()
+        encoded = self.encode(values, span, 0)
+        return (
+            values
+            if encoded is None
+            else self.payload_for(-1, encoded.values, span, encoded.payload, 0)
+        )
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class CommonEncoding(GridEncoding):
+    """For a mean after continuous means. z is their common model, if all workers have the same."""
+
+    replica: Replica
+
+    @cached_property
+    def _common(self) -> CommonModel:
+        """The common model when the mean began. Its pieces are copied only if they change."""
+        common = copy.copy(self.replica.common)
+        common.pieces = self.replica.common.snapshot() if self.replica.complete else []
+        return common
+
+    @cached_property
+    def checksum(self) -> int:
+        if self.reference is not None or not self._common.pieces:
+            return super().checksum
+        checks = [m.checksum(each.astype(np.int64)) for each in self._common.pieces]
+        return m.checksum(np.array(checks, np.uint64))
+
+    def _z(self, peer: int, span: slice, agreed: int) -> Array:
+        has_it = agreed and agreed == self.checksum and self._common.pieces
+        return _part_of(self._common, span) if has_it else np.zeros(1)
+
+    def _largest_steps(self, values: Array, span: slice) -> Array:
+        if not self._common.pieces:
+            return WITHOUT_DISTANCE * _group_sizes(values)
+        return _steps_within(COARSE, _group_sizes(values - _part_of(self._common, span)), values)
+
+
+def _part_of(model: CommonModel, span: slice) -> Array:
+    """Return the values of `model` in a chunk."""
+    piece = model.piece_at(span.start)
+    start = model.spans[piece].start
+    values: Array = model.pieces[piece][span.start - start : span.stop - start] * UNIT
+    return values
+
+
+def _steps_within(shares: tuple[float, float], distance: Array, values: Array) -> Array:
+    steps: Array = np.minimum(shares[0] * distance, shares[1] * _group_sizes(values))
+    return steps
 
 
 def _group_sizes(values: Array) -> Array:
@@ -151,6 +244,8 @@ def _unpack(compressed: Array, size: int) -> Array | None:
         planes = np.frombuffer(inflate.decompress(compressed.tobytes(), 8 * size + 1), np.uint8)
     except zlib.error:
         return None
+    if planes.size == (size + 1) // 2 < size:
+        planes = np.stack([planes & 15, planes >> 4], 1).ravel()[:size]
     if not inflate.eof or planes.size % size or not 0 < planes.size <= 8 * size:
         return None
     integers = np.zeros(size, np.int64)

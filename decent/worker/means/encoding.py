@@ -68,7 +68,9 @@ class Encoding:
             return bool(np.isfinite(np.dot(rounded, rounded)))
         return bool(np.linalg.norm(rounded - values) <= self.max_error * np.linalg.norm(values))
 
-    def payload_for(self, peer: int, values: Array, span: slice, coded: Array) -> Array:
+    def payload_for(
+        self, peer: int, values: Array, span: slice, coded: Array, agreed: int
+    ) -> Array:
         """Return what `peer` is sent for `values` that were rounded and `coded`."""
         return coded
 

@@ -104,8 +104,12 @@ class PeriodicAveraging(AllReduceRounds):
     def open(self) -> bool:
         return bool(self._open)
 
+    @property
+    def delays_meetings(self) -> bool:
+        return self.open
+
     def _is_on_one_machine(self) -> bool:
-        return all(map(self.context.local_peers.sees, self.peers.neighbours))
+        return all(map(self.context.has_free_link_to, self.peers.neighbours))
 
     def request(self) -> None:
         """Start or queue the next averaging round, unless a peer has already started it."""

@@ -3,7 +3,7 @@
 A *meeting* changes no worker's parameters, so the method trains as it would without it. One worker
 calls it, for its present step. The others take part when they have reached that step, whether or
 not their scripts ask for it. Gossip pauses meanwhile. If no step follows, its result is the final
-merge. Continuous means need none of this, because they always have a common model.
+merge. Continuous means need one only if their common model lacks much.
 
 The mean is summed in the buffer of earlier values, which training does not need while it waits.
 """
@@ -35,7 +35,7 @@ class Meetings(AllReduceRounds):
     parameters: Array
     progress: ProgressTracker
     weight: Callable[[], float]
-    encoding: Encoding
+    encoding: Callable[[], Encoding]
     _awaited: dict[int, float] = field(default_factory=dict)
     """rounds that peers have called, and the time at which this worker joins them at the latest"""
     _ended: set[int] = field(default_factory=set)  # rounds that are closed, or have left it out
@@ -72,7 +72,7 @@ class Meetings(AllReduceRounds):
     def _join(self, round: int) -> None:
         self._awaited.pop(round, None)
         if round not in self and round not in self._ended:
-            self.begin(round, self.parameters, self.weight(), encoding=self.encoding)
+            self.begin(round, self.parameters, self.weight(), encoding=self.encoding())
             if round in self:
                 self[round].send_heartbeats()  # which tells the next workers in the tree
 

@@ -32,6 +32,10 @@ class RunningMeans(Protocol):
     def open(self) -> bool:
         """True while averaging is still in progress, so that the final merge has to wait."""
 
+    @property
+    def delays_meetings(self) -> bool:
+        """True while a meeting has to wait."""
+
     def poll(self) -> None:
         """Send the averaging messages that are due."""
 
@@ -226,7 +230,7 @@ class FinalAllReduces(AllReduceRounds):
         The merge waits while an exchange, a round or a meeting is open.
         """
         self.means.poll()
-        self.meetings.poll(exchanging or self.means.open)
+        self.meetings.poll(exchanging or self._is_meeting_delayed)
         self._use_spare()
         is_searching = self.context.now_s < self.searches_until_s
         if not self or exchanging or self._is_averaging or is_searching:
@@ -240,6 +244,10 @@ class FinalAllReduces(AllReduceRounds):
     @property
     def _is_averaging(self) -> bool:
         return self.means.open or self.meetings.is_open
+
+    @property
+    def _is_meeting_delayed(self) -> bool:
+        return bool(self.meetings or self.meetings.is_awaited) and self.means.delays_meetings
 
     def _contribute_last_meeting(self, merge: TreeAllReduce) -> None:
         """If all have met after the last step, keep the model that the script has saved then."""
@@ -274,7 +282,8 @@ class FinalAllReduces(AllReduceRounds):
 
     def next_s(self, exchanging: bool = False) -> float:
         """Return the time at which `poll` has to be called next."""
-        next_s = min(self.means.next_s(), self.meetings.next_s(exchanging or self.means.open))
+        meeting_s = self.meetings.next_s(exchanging or self._is_meeting_delayed)
+        next_s = min(self.means.next_s(), meeting_s)
         if self.context.now_s < self.searches_until_s:
             return min(next_s, self.searches_until_s)
         return next_s if exchanging or self._is_averaging else min(next_s, super().next_s())

@@ -206,6 +206,7 @@ class TreeAllReduce:
         self._encoded: dict[int, Array] = {}  # chunk → its bytes, if its values were encoded
         self._agreed = 0  # once begun: the checksum of the reference that all workers have, or 0
         self._floor = 0
+        self._begun_at = 0.0, 0  # the time, and the chunks that it had then
         self._fetched_of: tuple[int, ...] | None = None  # the dead workers of a held result
         self._use_tree(self.dead)
 
@@ -280,6 +281,18 @@ class TreeAllReduce:
     def has_means(self) -> bool:
         """True if this worker has the mean of at least one chunk."""
         return bool(self._have)
+
+    def progress(self) -> tuple[float, float]:
+        """Return the share of the result that has arrived, and the time that the rest will take.
+
+        Both are 0 unless chunks are arriving.
+        """
+        began_s, before = self._begun_at
+        have = len(self._have)
+        if not (self._begun and before < have < self.chunks):
+            return 0.0, 0.0
+        chunk_s = (self.context.now_s - began_s) / (have - before)
+        return have / self.chunks, chunk_s * (self.chunks - have)
 
     @property
     def is_done_below(self) -> bool:
@@ -525,7 +538,8 @@ class TreeAllReduce:
         """Return the bytes of a chunk for `peer`: encoded, or the values themselves."""
         span = self._chunk_span(chunk)
         if chunk in self._encoded:
-            return self.encoding.payload_for(peer, self._values[span], span, self._encoded[chunk])
+            coded = self._encoded[chunk]
+            return self.encoding.payload_for(peer, self._values[span], span, coded, self._agreed)
         return self._values[span].copy().view(np.uint8)
 
     # receiving
@@ -647,6 +661,7 @@ class TreeAllReduce:
         staleness = self.context.staleness
         self.is_behind = self.is_of_models and (staleness.is_behind or staleness.reached < floor)
         self._keep_chunks(min(kept, self._kept))
+        self._begun_at = self.context.now_s, self._kept
         if not self._kept:
             self.in_kept_chunks.clear()
         for child in self.children:

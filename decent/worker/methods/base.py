@@ -21,9 +21,12 @@ from decent.worker.peers.events import MERGING, EdgeExchanges
 from decent.worker.peers.peer import Peer, Peers
 from decent.worker.progress import ProgressTracker
 from decent.worker.setup import RunSettings
-from decent.worker.slots import Array
+from decent.worker.slots import SLICE, Array
 from decent.worker.step_wait import StepWait
 from decent.worker.wire import messages as m
+
+LEAST_WEIGHT = 1e-9
+"""of a worker without a part of the batch, so that a mean of only such workers is defined"""
 
 
 @dataclass(frozen=True)
@@ -49,7 +52,11 @@ class Method(ABC):
     """One worker's side of a way to average: `exchanges` on edges, and `means` over all workers."""
 
     def __init__(
-        self, parts: WorkerParts, exchanges: EdgeExchanges, means: RunningMeans, encoding: Encoding
+        self,
+        parts: WorkerParts,
+        exchanges: EdgeExchanges,
+        means: RunningMeans,
+        encoding: Callable[[], Encoding],
     ) -> None:
         self.parts = parts
         self.context = parts.context
@@ -110,9 +117,12 @@ class Method(ABC):
     def synchronised_step(self) -> int:
         """See `Worker.synchronised_step`."""
 
-    @abstractmethod
     def common_pieces(self) -> Iterator[tuple[int, Array]]:
         """Yield each piece of the workers' common model with its start."""
+        result = self.meetings.result
+        vector = self.slots.array[0] if result is None else result
+        for start in range(0, vector.size, SLICE):
+            yield start, vector[start : start + SLICE]
 
     def weight(self) -> float:
         """Return the weight of this worker's model in an exchange of gossip, or in a meeting."""
@@ -121,6 +131,11 @@ class Method(ABC):
     def exchanges_made(self) -> float:
         """Return how often each parameter was exchanged or averaged so far."""
         return self.context.stats.values_mixed / self.slots.values + self.context.stats.means
+
+    def progress_of_mean(self) -> tuple[float, float]:
+        """Return how much has arrived of a mean that training waits for, and the time left."""
+        means = [*self.meetings.values(), *self.reductions.values()]
+        return max((each.progress() for each in means), default=(0.0, 0.0))
 
     # time
 
@@ -159,8 +174,14 @@ class Method(ABC):
 
     def receive_from_tree(self, message: m.ReduceMessage, payload: Array | None) -> None:
         """Handle a message of a mean over all workers."""
-        if message.round < FIRST_MEAN and message.round not in MEETINGS:
+        if message.round >= FIRST_MEAN:
+            return
+        if message.round not in MEETINGS:
             self.reductions.receive(message, payload)
+        elif not self.reductions.started:
+            self.meetings.receive(message, payload)
+        elif not isinstance(message, m.Close):  # a worker that has returned would wait for ever
+            self.context.send(message.src, m.Close, round=message.round, dead=message.dead)
 
     # see `PeerEvents`
 

@@ -8,8 +8,9 @@ from decent.dynamics import check_continuous
 from decent.schedule import Continuous
 from decent.worker.continuous.dense import payload_bytes
 from decent.worker.continuous.means import ContinuousMeans
-from decent.worker.means.encoding import Encoding
-from decent.worker.methods.base import Method, WorkerParts
+from decent.worker.gossip.rounding import CommonEncoding
+from decent.worker.means.reduction import TreeAllReduce
+from decent.worker.methods.base import LEAST_WEIGHT, Method, WorkerParts
 from decent.worker.pairs.exchanges import Exchanges
 from decent.worker.peers.departure import Departure
 from decent.worker.peers.peer import Peer
@@ -39,7 +40,7 @@ class ContinuousMethod(Method):
         parts.wait.exchanges = self
         means.replica.drift.is_wanted = parts.schedule.correct_drift
         exchanges = Exchanges(parts.context, parts.mixer, parts.peers)
-        super().__init__(parts, exchanges, means, Encoding())
+        super().__init__(parts, exchanges, means, lambda: CommonEncoding(replica=means.replica))
         self.identity["schedule"] = "continuous"
 
     @property
@@ -57,10 +58,24 @@ class ContinuousMethod(Method):
 
     @property
     def synchronised_step(self) -> int:
-        return self.means.synchronised_step
+        if self.meetings.result is not None or self.meetings.has_failed:
+            return self.parts.progress.step
+        step = self.means.synchronised_step
+        return -step if step and self.means.needs_mean else step
 
     def common_pieces(self) -> Iterator[tuple[int, Array]]:
-        return self.means.common_pieces()
+        if self.meetings.result is None:
+            return self.means.common_pieces()
+        return super().common_pieces()
+
+    def weight(self) -> float:
+        if self.is_joining or self.means.replica.screen.holds:
+            return 0.0
+        return self.means.sender.effective_weight * self._share
+
+    @property
+    def _share(self) -> float:
+        return max(LEAST_WEIGHT, self.parts.progress.batch_share)
 
     def exchanges_made(self) -> float:
         """Count each bit that was sent for a parameter as an exchange, as in gossip."""
@@ -82,6 +97,16 @@ class ContinuousMethod(Method):
     def depart(self, departure: Departure, within_s: float) -> None:
         self.means.leave()
         departure.begin(within_s, self.means.received_by)
+
+    def prepare_merge(self, merge: TreeAllReduce) -> None:
+        is_coarse = self.means.merges_coarsely
+        if is_coarse or not self.context.limits.merges_whole:
+            merge.encoding = CommonEncoding(replica=self.means.replica, unchanged=not is_coarse)
+        if is_coarse:
+            merge.offered *= self._share
+        if is_coarse or self.meetings.result is not None:
+            self.context.stats.unsent_share = 0.0
+        super().prepare_merge(merge)
 
     # see `PromptExchanges`
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from decent.worker.continuous.shares import relative_weight
+from decent.worker.gossip.blocks import Tensors
 from decent.worker.gossip.exchanges import EdgeGossip
 from decent.worker.gossip.outliers import StepScreen
 from decent.worker.gossip.rounding import EdgeEncoding
@@ -32,6 +33,7 @@ class GossipMethod(WholeModels):
             self._is_resting,
             self._screen.exchanging,
             parts.wait,
+            Tensors(parts.settings.shapes),
         )
         parts.wait.exchanges = gossip
         parts.context.staleness.is_mixing = gossip.is_mixing

@@ -3,25 +3,21 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
 
 from decent.schedule import EVERYONE, Never, takes_means
 from decent.worker.means.encoding import Encoding
 from decent.worker.means.intervals import PeriodicAveraging
-from decent.worker.means.meetings import MEETINGS
 from decent.worker.means.reduction import FIRST_MEAN, TreeAllReduce
 from decent.worker.means.uncalled_means import UncalledMeans
-from decent.worker.methods.base import Method, WorkerParts
+from decent.worker.methods.base import LEAST_WEIGHT, Method, WorkerParts
 from decent.worker.pairs.exchanges import Exchanges
 from decent.worker.peers.departure import Departure
 from decent.worker.peers.download import ParameterDownload, send_parameters
 from decent.worker.peers.events import EdgeExchanges
 from decent.worker.peers.peer import Peer
-from decent.worker.slots import SLICE, Array
+from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 
-LEAST_WEIGHT = 1e-9
-"""of a worker without a part of the batch, so that a mean of only such workers is defined"""
 BEHIND = "a model is behind"
 
 
@@ -55,7 +51,7 @@ class WholeModels(Method):
         if takes_means(parts.schedule) and context.limits.screens:
             means.begin_reporting()
         exchanges = exchanges or Exchanges(context, parts.mixer, parts.peers)
-        super().__init__(parts, exchanges, means, encoding or Encoding())
+        super().__init__(parts, exchanges, means, lambda: encoding or Encoding())
         self.download: ParameterDownload | None = None
 
     @property
@@ -116,12 +112,6 @@ class WholeModels(Method):
             return -step
         return 0 if self.meetings.result is None else step
 
-    def common_pieces(self) -> Iterator[tuple[int, Array]]:
-        result = self.meetings.result
-        vector = self.slots.array[0] if result is None else result
-        for start in range(0, vector.size, SLICE):
-            yield start, vector[start : start + SLICE]
-
     @property
     def is_left_out(self) -> bool:
         """Whether this worker's changes are far larger than the others'."""
@@ -174,12 +164,8 @@ class WholeModels(Method):
     def receive_from_tree(self, message: m.ReduceMessage, payload: Array | None) -> None:
         if message.round >= FIRST_MEAN:
             self.means.receive(message, payload)
-        elif message.round not in MEETINGS:
-            self.reductions.receive(message, payload)
-        elif not self.reductions.started:
-            self.meetings.receive(message, payload)
-        elif not isinstance(message, m.Close):  # a worker that has returned would wait for ever
-            self.context.send(message.src, m.Close, round=message.round, dead=message.dead)
+        else:
+            super().receive_from_tree(message, payload)
 
     def depart(self, departure: Departure, within_s: float) -> None:
         would_spoil = self.is_left_out or self.context.staleness.is_behind

@@ -766,7 +766,7 @@ class Status(ContinuousMessage, frozen=True):
     of its largest recent change. After the run's step `flushed` it has sent all that it will send
     before its next step. If it `collects`, peers may send it proposals. `forks` and `yields` tell
     histories apart (see `continuous.breaks`). After a fork, `checks` are as in a `Mark`. While the
-    sender `catches_up`, it sends no updates.
+    sender `catches_up`, it sends no updates. If it `needs_mean`, much of its changes is unsent.
     """
 
     sent_s: Seconds
@@ -789,6 +789,7 @@ class Status(ContinuousMessage, frozen=True):
     yields: Count = 0
     checks: Counts = ()
     catches_up: bool = False
+    needs_mean: bool = False
 
 
 class Missing(ContinuousMessage, frozen=True):
@@ -822,12 +823,12 @@ class Values(ContinuousMessage, frozen=True):
 class Terms(msgspec.Struct, frozen=True, array_like=True):
     """The metadata of one end's half of an exchange in one bit (see `gossip.edge`).
 
-    `layers` are as in an update, or 0 if nothing has changed. `check` is a checksum of the edge's
-    vector z. The exchange changes the models only if both halves say that it `mixes`. The code has
-    `left` out this share of the squared norm.
+    `layers` are as in an update, 3 for low-rank factors, or 0 if nothing has changed. `check` is a
+    checksum of the edge's vector z. The exchange changes the models only if both halves say that it
+    `mixes`. The code has `left` out this share of the squared norm.
     """
 
-    layers: Layers | Annotated[int, msgspec.Meta(ge=0, le=2)]
+    layers: Layers | Annotated[int, msgspec.Meta(ge=0, le=3)]
     weight: OwnWeight
     mixes: bool
     check: Check

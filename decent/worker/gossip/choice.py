@@ -1,0 +1,101 @@
+"""Choose the code of an edge: signs, or factors with as many bits as its link carries soon.
+
+All follows from the time that one round in signs would take on the link. Factors are sent if the
+steps, the schedule and the round trip allow two rounds in that time, and the processor is fast
+enough to gain by them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+
+from decent.worker.context import Context
+
+STEPS = 4
+"""between two exchanges of a value in factors, over all edges of a worker"""
+ROUND_TRIPS = 4
+"""that a round takes at the least"""
+FIRST_BITS = 0.05
+"""for each value, while the link is not measured"""
+LEAST_BITS, MOST_BITS = 0.01, 0.5
+RANK_WORK = 0.5
+"""A processor that limits the rounds spends this share of their fixed cost on a higher rank."""
+SOONER = 1.5
+"""A round in factors carries less than one in signs, so it has to be so many times as short."""
+ADVISED_BELOW = 0.1
+"""bits per parameter and step of an uplink"""
+
+
+class LinkMeter:
+    """Measures what an edge carries, and for how many steps it waits for its schedule."""
+
+    def __init__(self) -> None:
+        self._bytes = 0.0
+        self._seconds = 0.0
+        self._latest = -math.inf, 0  # the time and the step of the latest exchange
+        self._idle_steps = deque([0], maxlen=2)
+
+    @property
+    def byte_s(self) -> float | None:
+        """The time for a byte in each direction; None while it is not known."""
+        return self._seconds / self._bytes if self._bytes else None
+
+    @property
+    def idle_steps(self) -> int:
+        """between two rounds. A single long pause was an outage."""
+        return min(self._idle_steps)
+
+    def on_round(self, steps: int) -> None:
+        self._idle_steps.append(steps - self._latest[1])
+
+    def on_exchange(
+        self, context: Context, nbytes: float, share: float, took_s: float | None
+    ) -> None:
+        """Note an exchange of this `share` of the model. It `took_s` longer than a heartbeat."""
+        if took_s is not None:
+            kept = 1 - share / 2
+            self._bytes = kept * self._bytes + nbytes
+            since_s = context.now_s - self._latest[0]  # less, if it has queued behind that one
+            self._seconds = kept * self._seconds + max(0.0, min(took_s, since_s))
+        self._latest = context.now_s, context.clock.steps
+
+
+def signs_s(context: Context, link: LinkMeter, values: int, edges: int) -> float:
+    """Return the time of a round in signs, on one of so many `edges` of a worker."""
+    return values / 8 * max(link.byte_s or 0.0, edges / context.limits.bandwidth)
+
+
+def bits_of_factors(
+    context: Context, link: LinkMeter, values: int, edges: int, round_trip_s: float
+) -> float:
+    """Return the bits that factors may take for each of so many `values`; 0 to send signs."""
+    limits = context.limits
+    if link.byte_s is None and limits.bandwidth == math.inf:
+        return FIRST_BITS
+    in_signs_s = signs_s(context, link, values, edges)
+    step_s = context.clock.step_s or 0.0
+    steps = max(edges * context.handover.interval, link.idle_steps)
+    least_s = max(steps * step_s, ROUND_TRIPS * round_trip_s)
+    if in_signs_s <= 2 * least_s:
+        return 0.0
+
+    costs = limits.costs
+    scale = edges * values / limits.effort
+    round_s = max(least_s, STEPS * edges * step_s)
+    bits = min(MOST_BITS, round_s / in_signs_s)
+    if scale * costs.in_factors_s(bits) > round_s:  # the processor sets the pace
+        cheap = RANK_WORK * costs.factors_s / costs.factor_bit_s
+        bits = min(cheap, MOST_BITS, scale * costs.in_factors_s(cheap) / in_signs_s)
+    bits = max(LEAST_BITS, bits)
+    return bits if in_signs_s > SOONER * scale * costs.in_factors_s(bits) else 0.0
+
+
+def advise_gossip(link_bits: float) -> str:
+    """Return advice to a user of continuous means on links with so many bits, if there is any."""
+    if not 0 < link_bits < ADVISED_BELOW:
+        return ""
+    return (
+        f"the links carry only {link_bits:.2g} bits per parameter and step. On such links, "
+        "--averaging gossip trains this kind of model better"
+    )

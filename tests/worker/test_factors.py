@@ -1,0 +1,309 @@
+"""Gossip's code for slow links: low-rank factors, when they are chosen, and the coarse merge."""
+
+from __future__ import annotations
+
+import math
+import zlib
+from contextlib import suppress
+from dataclasses import replace
+from itertools import count
+from typing import Any
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from decent.dynamics import Acid
+from decent.errors import ProtocolError
+from decent.observe.audit.balance import audit
+from decent.observe.terminal.account import account_for
+from decent.schedule import stream
+from decent.testing import Cluster, Network
+from decent.topology import Link, family
+from decent.worker import Worker
+from decent.worker.continuous import dense
+from decent.worker.costs import Costs
+from decent.worker.gossip import factors
+from decent.worker.gossip.blocks import Block, Tensors
+from decent.worker.gossip.edge import RESOLUTION
+from decent.worker.slots import Array
+
+from .common import examples
+from .test_gossip import LIMITS, assert_edges_agree, exchanges, gossip, models, troubles
+
+SHAPES = (128, 160), (160,), (130, 16, 3, 3)
+VALUES = sum(map(math.prod, SHAPES))
+STEP = 0.001
+ANY_SHAPES = st.lists(st.lists(st.integers(0, 40), max_size=3).map(tuple), min_size=1, max_size=5)
+
+
+def change(rows: int, columns: int, *seed: int) -> Array:
+    """Return a matrix whose singular values fall as those of trained weights do."""
+    random = stream(0, "change", *seed)
+    rank = min(rows, columns)
+    left = random.normal(size=(rows, rank)) / np.arange(1, rank + 1) ** 0.7
+    return (STEP * left @ random.normal(size=(rank, columns))).astype(np.float32)
+
+
+def round_trip(matrix: Array, bits: float) -> tuple[Array, int]:
+    blocks = [Block(0, *matrix.shape)]
+    encoded = factors.encode(matrix.ravel(), blocks, bits, RESOLUTION)
+    assert encoded is not None
+    payload, removed = encoded
+    sent = factors.decode(payload, blocks).part(0, matrix.size, RESOLUTION).reshape(matrix.shape)
+    squared = float(np.sum(matrix.astype(float) ** 2))
+    assert removed == pytest.approx(carried(matrix, sent) * squared, rel=0.01, abs=1e-12)
+    return sent, payload.size
+
+
+def carried(matrix: Array, sent: Array) -> float:
+    exact = matrix.astype(float)
+    return 1 - np.sum((exact - sent) ** 2) / np.sum(exact**2) if matrix.any() else 1.0
+
+
+# the code
+
+
+@given(ANY_SHAPES, st.data())
+def test_blocks_tile_any_span_and_keep_the_rows_of_their_tensors(
+    shapes: list[tuple[int, ...]], data: st.DataObject
+) -> None:
+    tensors = Tensors(shapes)
+    size = sum(map(math.prod, shapes))
+    start, stop = sorted(data.draw(st.integers(0, size)) for _ in range(2))
+    at = 0
+    for block in tensors.blocks_in(slice(start, stop)):
+        assert block.start == at
+        [whole] = [b for b in tensors.blocks if b.start <= start + at < b.start + b.size]
+        column = (start + at - whole.start) % whole.columns
+        assert column + block.columns <= whole.columns
+        assert block.rows == 1 or block.columns == whole.columns
+        at += block.size
+    assert at == stop - start
+
+
+def test_pieces_keep_the_matrices_of_bert_whole() -> None:
+    layer = [(768, 768), (768,)] * 4 + [(3072, 768), (3072,), (768, 3072), (768,)]
+    shapes = [(30522, 768), (512, 768), *layer * 12]
+    tensors = Tensors(shapes)
+    chunk = 32768
+    size = sum(map(math.prod, shapes))
+    pieces = [*tensors.pieces(chunk, -(-size // chunk), 64, 72)]
+    assert [each for piece in pieces for each in piece] == [*range(-(-size // chunk))]
+    assert max(map(len, pieces)) <= 72
+    for matrix in (each for each in tensors.blocks[1:] if each.rows > 1):
+        stop = matrix.start + matrix.size
+        inside = [min(stop, p.stop * chunk) - max(matrix.start, p.start * chunk) for p in pieces]
+        assert max(inside) >= matrix.size - chunk
+
+
+@pytest.mark.parametrize(
+    ("shapes", "are_wide"),
+    [
+        ([(768, 3072), (3072,)], True),
+        ([(256, 256, 3, 3)], True),
+        ([(8, 4096), (4096, 8)] * 50 + [(200, 200)], False),
+        ([(64, 32, 3, 3), (10, 4096)], False),
+        ([], False),
+    ],
+)
+def test_adapters_and_narrow_models_keep_their_signs(shapes: Any, are_wide: bool) -> None:
+    assert Tensors(shapes).are_mostly_wide == are_wide
+
+
+@pytest.mark.parametrize("size", [1e-2, 1, 1e3])
+@pytest.mark.parametrize("bits", [0.05, 0.4])
+@pytest.mark.parametrize("shape", [(400, 400), (200, 1000), (1000, 200)])
+def test_factors_carry_nearly_as_much_as_the_svd(shape: Any, bits: float, size: float) -> None:
+    matrix = change(*shape) * np.float32(size)
+    sent, nbytes = round_trip(matrix, bits)
+    squares = np.linalg.svd(matrix, compute_uv=False) ** 2
+    best = squares[: factors.rank_for(Block(0, *shape), bits)].sum() / squares.sum()
+    assert carried(matrix, sent) > 0.8 * best
+    assert 8 * nbytes / matrix.size < 1.7 * bits
+
+
+def few_rows(count: int) -> Array:
+    table = np.zeros((2000, 256), np.float32)
+    table[:: 2000 // count][:count] = STEP * stream(0, "rows").normal(size=(count, 256))
+    return table
+
+
+@pytest.mark.parametrize("rows", [1, 5, 40])
+def test_rows_that_have_not_changed_stay_and_cost_little(rows: int) -> None:
+    table = few_rows(rows)
+    in_bits = dense.encode_if_suited(dense.Changes.of(table.ravel()), 1, RESOLUTION)
+    assert in_bits is not None
+    vector, error = in_bits
+    left = table.copy()
+    nbytes = 0
+    while np.linalg.norm(left) > error:
+        sent, size = round_trip(left, 0.12)
+        assert not sent[~table.any(1)].any()
+        left -= sent
+        nbytes += size
+    assert nbytes < vector.payload.size / 4
+
+
+ODD = {
+    "zeros": np.zeros((5, 7)),
+    "one value": np.ones((1, 1)),
+    "a bias": change(1, 300),
+    "a column": change(300, 1),
+    "all equal": np.full((200, 200), STEP),
+    "one outlier": change(200, 200) + 100 * (np.arange(40000) == 77).reshape(200, 200),
+    "rows of any size": change(200, 200) * np.geomspace(1e-6, 1e3, 200)[:, None],
+}
+
+
+@pytest.mark.parametrize("name", ODD)
+def test_an_odd_matrix_gets_closer(name: str) -> None:
+    matrix = ODD[name].astype(np.float32)
+    assert carried(matrix, round_trip(matrix, 0.1)[0]) > 0.6
+
+
+def test_a_pruned_matrix_is_left_to_a_code_with_zeros() -> None:
+    pruned = change(200, 200) * (stream(0, "mask").random((200, 200)) < 0.5)
+    assert factors.encode(pruned.ravel(), [Block(0, 200, 200)], 0.1, RESOLUTION) is None
+
+
+def payload_of(rank: int, scale: float, integers: Array) -> Array:
+    head = np.array([rank], "<u2").tobytes() + np.array([scale], "<f4").tobytes()
+    return np.frombuffer(head + zlib.compress(integers.astype(np.int8).tobytes())[2:-4], np.uint8)
+
+
+@given(st.integers(1, 30), st.integers(1, 128), st.floats(0, 1e6, width=32), st.integers(0, 99))
+def test_every_accepted_product_is_that_of_exact_integers(
+    rank: int, largest: int, scale: float, seed: int
+) -> None:
+    """So it is the same with any BLAS."""
+    integers = stream(seed, "factors").integers(-largest, largest, rank * (1 + 30 + 50))
+    weights, left, right = np.split(integers, [rank, 31 * rank])
+    product = (left.reshape(rank, 30).T * weights) @ right.reshape(rank, 50)
+    with suppress(ProtocolError):
+        vector = factors.decode(payload_of(rank, scale, integers), [Block(0, 30, 50)])
+        expected = np.rint(product.astype(np.float32) * np.float32(scale)).ravel()
+        assert np.array_equal(product.astype(np.float32), product)
+        assert np.array_equal(vector.part(0, 1500, 1), expected)
+        assert np.array_equal(vector.part(77, 333, 1), expected[77:333])
+        assert np.abs(expected).max() <= vector.largest
+        return
+    assert rank * largest**3 >= factors.EXACT
+
+
+@examples(300)
+@given(st.data())
+def test_a_damaged_payload_is_refused_or_finite(data: st.DataObject) -> None:
+    blocks = Tensors([(20, 30), (30,)]).blocks
+    encoded = factors.encode(change(1, 630).ravel(), blocks, 1.0, RESOLUTION)
+    assert encoded is not None
+    damaged = bytearray(encoded[0][: data.draw(st.integers(0, 2 * encoded[0].size))])
+    for at, byte in data.draw(st.lists(st.tuples(st.integers(0, 40), st.integers(0, 255)))):
+        damaged[at : at + 1] = [byte]
+    with suppress(ProtocolError):
+        vector = factors.decode(np.frombuffer(bytes(damaged), np.uint8), blocks)
+        assert np.abs(vector.part(0, 630, 1)).max() <= vector.largest < 2**62
+
+
+# workers
+
+
+def step_of(me: int, step: int) -> Array:
+    parts = [change(each[0], math.prod(each[1:]), me, step % 8, k) for k, each in enumerate(SHAPES)]
+    return np.concatenate(parts, axis=None)
+
+
+STEPS = {(me, step): step_of(me, step) for me in range(4) for step in range(8)}
+
+
+def learn(worker: Worker) -> None:
+    worker.slots.array[0] += STEPS[worker.me, worker.context.clock.steps % 8]
+
+
+def workers(n: int, steps: int, bits: float, **options: Any) -> Cluster:
+    """Return workers whose uplinks carry so many `bits` per parameter and step."""
+    graph = family("circulant", n).with_models_per_worker(4)
+    options.setdefault("limits", replace(LIMITS, chunk=2048))
+    network = Network(graph, Link(0.02), 1, uplink_bps=bits * VALUES, header_bytes=0)
+    options.setdefault("shapes", SHAPES)
+    return gossip(graph, steps, values=VALUES, network=network, learner=learn, **options)
+
+
+def share_in_factors(c: Cluster) -> float:
+    results = [{"id": me, "stats": each.context.stats.as_dict()} for me, each in c.workers.items()]
+    return account_for(results).get("factors", (0.0, 0.0))[0]
+
+
+@pytest.mark.parametrize(
+    ("bits", "options", "has_factors"),
+    [
+        (0.05, {}, True),
+        (0.2, {}, True),
+        (1.5, {}, False),
+        (30, {}, False),
+        (30, {"limits": replace(LIMITS, bandwidth=0.05 * VALUES / 8), "near": True}, True),
+        (0.05, {"limits": replace(LIMITS, costs=Costs(factors_s=20 / VALUES))}, False),
+        (0.1, {"schedule": lambda view: ((k, 1 - view.worker) for k in count(1, 30))}, False),
+    ],
+    ids=["slow", "less slow", "one bit", "fast", "limited", "slow processor", "rare contacts"],
+)
+def test_the_code_follows_link_processor_and_schedule(
+    bits: float, options: dict[str, Any], has_factors: bool
+) -> None:
+    steps = 600 if "schedule" in options or (not has_factors and bits < 1) else 60
+    c = workers(2, steps, bits, **options).run(steps)
+    assert share_in_factors(c) == pytest.approx(float(has_factors), abs=0.2)
+
+
+def test_factors_keep_the_models_closer_than_signs() -> None:
+    spreads = [models(workers(4, 60, 0.1, shapes=each).run(59)).std(0) for each in (SHAPES, ())]
+    assert np.linalg.norm(spreads[0]) < 0.8 * np.linalg.norm(spreads[1])
+
+
+@examples(15)
+@given(st.data(), st.integers(2, 4))
+def test_every_step_counts_once_whatever_the_network_does(data: st.DataObject, n: int) -> None:
+    c = workers(n, 20, 0.15, faults=data.draw(troubles(n)), checkpoint_every=4)
+    alone = [models(c)[me] + sum(STEPS[me, k % 8] for k in range(20)) for me in range(n)]
+    c.run(600)
+    assert c.finished()
+    assert c.down == {}
+    assert share_in_factors(c)
+    np.testing.assert_allclose(models(c).mean(0), np.mean(alone, 0), atol=1e-5)
+    assert_edges_agree(c)
+    assert all(np.array_equal(each.result, c.merges[0].result) for each in c.merges.values())
+
+
+@pytest.mark.parametrize("options", [{}, {"dynamics": Acid()}])
+def test_the_audit_accepts_factors(options: dict[str, Any]) -> None:
+    ledgers: dict[int, Any] = {}
+    c = workers(3, 20, 0.15, ledgers=ledgers, **options).run(600)
+    for worker in c.workers.values():
+        worker.close(c.now_s)
+    assert share_in_factors(c) > 0.8
+    assert audit(ledgers).findings == []
+
+
+def test_a_checkpoint_with_other_pieces_keeps_its_z() -> None:
+    earlier = workers(2, 20, 0.2, shapes=(), limits=replace(LIMITS, chunk=512)).run(10)
+    state = exchanges(earlier.workers[0]).edges[1].model.state()
+    model = exchanges(workers(2, 20, 0.2, limits=LIMITS).workers[0]).edges[1].model
+    model.restore(state)
+    assert len(model.z.pieces) < len(state["z"])
+    assert np.array_equal(np.concatenate(model.z.pieces), np.concatenate(state["z"]))
+
+
+def test_a_merge_that_would_take_long_is_coarser() -> None:
+    ends_s = []
+    for is_coarse in (False, True):
+        limits = replace(LIMITS, chunk=2048, shortens_ends=is_coarse)
+        c = workers(4, 40, 0.1, limits=limits).run(45)
+        shares = {c.workers[0].method.progress_of_mean()[0]}
+        while not c.finished() and c.now_s < 500:
+            shares.add(c.run(c.now_s + 1).workers[0].method.progress_of_mean()[0])
+        ends_s.append(c.now_s - 40)
+        error = np.std(c.merges[0].result - models(c).mean(0))
+        assert error < (2 if is_coarse else 0.5) * np.std(models(c)[0] - models(c).mean(0))
+        assert len(shares) > 5
+    assert ends_s[1] < ends_s[0] / 2
