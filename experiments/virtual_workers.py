@@ -53,6 +53,8 @@ class Outcome(NamedTuple):
     """the most peers that one worker has sent to"""
     prompt: float
     """the share of the steps whose exchanges were complete before the next"""
+    end_s: float
+    """from the last step to the merged model"""
 
 
 @dataclass
@@ -60,13 +62,13 @@ class ScaledLinks(Network):
     """Links that do not count the padding of a short piece of gossip, which a large model lacks."""
 
     piece: int = 0
-    """the values in such a piece"""
+    """the values in such a piece; 0 if the pieces are those of a real run"""
     pairs: set[tuple[int, int]] = field(default_factory=set)
 
     def arrivals(self, packet: Packet, now_s: float) -> list[float]:
         message = packet.message
         self.pairs.add((message.src, message.dst))
-        if isinstance(message, Mix) and message.terms.layers in (1, 2):
+        if self.piece and isinstance(message, Mix) and message.terms.layers in (1, 2):
             nbytes = (message.terms.layers * GROUP + 32) * self.piece // GROUP // 8
             packet = packet._replace(payload=packet.payload[:nbytes])
         return super().arrivals(packet, now_s)
@@ -92,6 +94,7 @@ def train(
     is_divided: bool = False,
     bottlenecks: Bottlenecks = lambda src, dst: (),
     pieces: int = PIECES,
+    shapes: tuple[tuple[int, ...], ...] = (),
     deaths: int = 0,
     before_step: Callable[[Worker], None] = lambda worker: None,
     **limits: Any,
@@ -99,13 +102,15 @@ def train(
     """Train with the settings `words`, on uplinks of so many `bits` per parameter and step.
 
     As in a real run, what arrives during a step reaches the model only after that step, unless
-    the worker has waited for it. Gossip sends a model in so many `pieces`. `limits`
-    replace fields of the workers' `Limits`. A batch that `is_divided` has equal parts.
+    the worker has waited for it. Gossip sends a model in so many `pieces`; with 0, in those
+    of a real run. Its parameters have these `shapes`. `limits` replace fields of the workers'
+    `Limits`. A batch that `is_divided` has equal parts.
     `bottlenecks` returns the name and the bits of each further queue between two workers.
     The last `deaths` workers are killed at equal intervals.
     """
     config = configs.load(None, [f"workers={len(learners)}", f"steps={steps}", *words])
-    workers = _workers(config, learners, bits, seed, pieces, limits)
+    workers = _workers(config, learners, bits, seed, pieces, shapes, limits)
+    stepped_s = [0.0]
     part = Part(1 / len(workers)) if is_divided else None
     for worker in workers:
         data = declared_fingerprint(config, worker.me)
@@ -114,6 +119,7 @@ def train(
     def step(worker: Worker) -> None:
         learner = learners[worker.me]
         before_step(worker)
+        stepped_s[0] = cluster.now_s
         learner.done = worker.run_progress.step
         parameters = worker.slots.array[0]
         parameters -= learner.vector
@@ -133,7 +139,7 @@ def train(
         uplink_bps=bits * values,
         bottlenecks=lambda *pair: [(name, each * values) for name, each in bottlenecks(*pair)],
         header_bytes=0,
-        piece=workers[0].slots.chunk,
+        piece=workers[0].slots.chunk if pieces else 0,
     )
     cluster = Cluster(
         workers,
@@ -150,7 +156,8 @@ def train(
     model = cluster.merges[0].result if len(cluster.alive) == len(learners) - deaths else None
     connections = max(Counter(src for src, _ in network.pairs).values(), default=0)
     prompt = sum(each.context.stats.prompt_steps for each in workers) / steps / len(workers)
-    return Outcome(model, cluster.now_s, network.bytes_carried, connections, prompt)
+    end_s = cluster.now_s - stepped_s[0]
+    return Outcome(model, cluster.now_s, network.bytes_carried, connections, prompt, end_s)
 
 
 def _death(worker: int, at_s: float) -> Fault:
@@ -163,6 +170,7 @@ def _workers(
     bits: float,
     seed: int,
     pieces: int,
+    shapes: tuple[tuple[int, ...], ...],
     changes: dict[str, Any],
 ) -> list[Worker]:
     topology = config.make_topology()
@@ -171,14 +179,15 @@ def _workers(
     settings = replace(
         configured.run_settings(config, values, 4, remote=True),
         seed=seed,
+        shapes=shapes,
         lr_power=joint_lr_scaling_power(config.make_schedule(), [learners[0].optimizer]),
     )
-    if config.exchange.codec == "sign":
+    if config.exchange.codec == "sign" and pieces:
         # As a large model, it has the dense code and many pieces.
         chunk = GROUP * math.ceil(values / GROUP / pieces)
         limits = replace(settings.limits, chunk=chunk, dense_from=0, gossip_piece=GROUP)
         settings = replace(settings, limits=replace(limits, beat_s=4.0, silent_s=20.0, dead_s=60.0))
-    elif config.schedule.name != "continuous":
+    elif config.schedule.name != "continuous" and pieces:
         # Chunks are scaled down with the model, so that one takes a second at most.
         chunk = min(settings.limits.chunk, max(256, round(bits * values / 32)))
         limits = replace(settings.limits, chunk=chunk, beat_s=2.0, silent_s=20.0, dead_s=60.0)

@@ -15,6 +15,7 @@ from torch.nn.utils import clip_grad_norm_
 from worth.problems import Learner, Problem, problem_of
 
 from decent.learning.scaled_rates import lr_scaling_power
+from decent.model.vector import Layout
 from decent.runtime.attached.step_size import GradientNorm, StepSize
 from decent.schedule import stream
 from decent.worker import Worker
@@ -40,7 +41,7 @@ class Cell:
     straggler: float = 1.0
     """how many times as long the steps of the last worker take"""
     pieces: int = 8
-    """of the model in gossip. A large one has 32, which would take longer to simulate"""
+    """of the model in gossip. With 0 it has those of a real run, which take longer to simulate"""
     is_corrected: bool = True
     """whether Adam and clipping allow for the smaller batch"""
     is_skewed: bool = False
@@ -72,6 +73,8 @@ class Result(NamedTuple):
     """the share of the steps whose exchanges were complete before the next"""
     connections: int = 0
     """the most peers that a worker has sent to"""
+    end_s: float = 0.0
+    """from the last step to the merged model"""
 
 
 def _problem_of(cell: Cell) -> Problem:
@@ -130,8 +133,8 @@ class PartLearner(Learner):
         self.optimizer.step()
 
 
-def together(cell: Cell, lr: float, seed: int, words: list[str]) -> Result:
-    """Train the workers with the settings `words`."""
+def together(cell: Cell, lr: float, seed: int, words: list[str], **limits: Any) -> Result:
+    """Train the workers with the settings `words`, and with other `limits`."""
     learners = [PartLearner(cell, lr, seed, me) for me in range(cell.workers)]
 
     def tell_mixing(worker: Worker) -> None:
@@ -151,7 +154,9 @@ def together(cell: Cell, lr: float, seed: int, words: list[str]) -> Result:
         deaths=cell.deaths,
         before_step=tell_mixing,
         pieces=cell.pieces,
+        shapes=Layout.of(learners[0].model).shapes,
         **({"dense_from": 0} if cell.bits > cell.workers else {}),  # as a large model
+        **limits,
     )
     steps = cell.workers * cell.steps
     return Result(
@@ -160,4 +165,5 @@ def together(cell: Cell, lr: float, seed: int, words: list[str]) -> Result:
         8 * outcome.bytes_sent / learners[0].vector.size / steps,
         outcome.prompt,
         outcome.connections,
+        outcome.end_s,
     )

@@ -61,11 +61,10 @@ class Trainings:
     cell: Cell
     kept: KeptResults
     code: str
-    searches: bool
+    searches: Mapping[str, Mapping[str, Sequence[float]]]
+    """for each contender, the values of its settings"""
 
-    def _once(
-        self, train: Callable[..., Any], cell: Cell, *arguments: Any, **options: float
-    ) -> Any:
+    def once(self, train: Callable[..., Any], cell: Cell, *arguments: Any, **options: Any) -> Any:
         run = [train.__name__, *astuple(cell), *arguments, options]
         return self.kept.get(self.code, run, lambda: train(cell, *arguments, **options))
 
@@ -75,15 +74,15 @@ class Trainings:
         options = dict(choice)
         lr = cell.lr * options.pop("rate", 1)
         if contender in WORDS:
-            return Result(*self._once(together, cell, lr, seed, WORDS[contender]))
+            return Result(*self.once(together, cell, lr, seed, WORDS[contender]))
         if contender == "Streaming DiLoCo":
-            return Result(*self._once(published.streaming, cell, lr, seed, **options))
+            return Result(*self.once(published.streaming, cell, lr, seed, **options))
         one = Cell(cell.problem, cell.batch, cell.lr, 1, cell.steps)
         if contender.startswith("blocking"):  # whose loss does not depend on the links
             unlinked = replace(one, workers=cell.workers, is_skewed=cell.is_skewed)
-            loss = self._once(published.blocking_loss, unlinked, lr, seed, **options)
+            loss = self.once(published.blocking_loss, unlinked, lr, seed, **options)
             return published.blocking(cell, loss, choice["every"])
-        loss, *_ = self._once(alone, one, lr, seed)
+        loss, *_ = self.once(alone, one, lr, seed)
         if contender == "all-reduce":
             return published.all_reduce(cell, loss)
         return Result(loss, cell.workers * cell.steps)
@@ -94,7 +93,7 @@ class Trainings:
         times_s = []
         for share in BUDGETS:
             shorter = replace(self, cell=replace(self.cell, steps=round(share * self.cell.steps)))
-            one = _mean([shorter.result("alone", shorter.tuned("alone"), seed) for seed in seeds])
+            one = mean_of([shorter.result("alone", shorter.tuned("alone"), seed) for seed in seeds])
             losses.append(one.loss)
             times_s.append(one.seconds)
             if one.loss >= result.loss:
@@ -109,7 +108,7 @@ class Trainings:
         """Improve one setting after the other, until all neighbours are worse."""
         if contender == "all-reduce":
             return self.tuned("alone")
-        ladders = SEARCHES.get(contender, {}) if self.searches else {}
+        ladders = self.searches.get(contender, {})
         choice = {key: values[len(values) // 2] for key, values in ladders.items()}
         before = None
         while choice != before:
@@ -121,7 +120,7 @@ class Trainings:
         return choice
 
 
-def _mean(results: Sequence[Result]) -> Result:
+def mean_of(results: Sequence[Result]) -> Result:
     return Result(*map(fmean, zip(*results, strict=True)))
 
 
@@ -130,16 +129,16 @@ def measure(settings: dict[str, Any], progress: Callable[[str, float], None]) ->
     code = digest_experiment(Path(__file__).parent)
     cells: dict[str, dict[str, Any]] = {}
     for name, fields in settings["cells"].items():
-        searches = fields.get("searches", False)
+        searches = SEARCHES if fields.get("searches") else {}
         trainings = Trainings(msgspec.convert(fields, Cell), kept, code, searches)
         seeds = fields.get("seeds", settings["seeds"])
-        tuned = [each for each in SEARCHES if searches and each != "alone"]
+        tuned = [each for each in searches if each != "alone"]
         rows = {}
         for contender in ["alone", *fields["contenders"], "all-reduce", *tuned]:
             progress(f"{name}: {contender}", len(cells) / len(settings["cells"]))
             choice = trainings.tuned(contender)
             results = [trainings.result(contender, choice, seed) for seed in seeds]
-            mean = _mean(results)
+            mean = mean_of(results)
             rows[contender] = mean._asdict() | {
                 "losses": [each.loss for each in results],
                 "choice": choice,

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import math
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
+import torch
 from methods.cells import Cell, PartLearner, Result
 
 sys.path.append(str(Path(__file__).parents[1] / "worth"))
-from worth.rivals import Run, streaming_diloco
+from worth.rivals import Run, sparse_loco, streaming_diloco, streaming_endings
 
 GRADIENT_BITS = 16
 MEAN_BITS = 8
-"""for each value of a blocking mean. Its rounding is left out"""
+"""for each value of a blocking mean, or of PowerSGD. Its rounding is left out"""
 
 
 def sent_bits(cell: Cell, bits: float) -> float:
@@ -71,9 +72,59 @@ class RunInCell(Run):
         return mean_s(self.cell, bits)
 
 
+def _run(cell: Cell, lr: float, seed: int, option: float) -> RunInCell:
+    return RunInCell(
+        cell.problem, "", cell.steps, lr, seed, cell.workers, cell.bits, option, cell=cell
+    )
+
+
 def streaming(cell: Cell, lr: float, seed: int, momentum: float) -> Result:
     """Return the result of Streaming DiLoCo, which fills its slowest link."""
-    run = RunInCell(
-        cell.problem, "", cell.steps, lr, seed, cell.workers, option=momentum, cell=cell
-    )
+    run = _run(cell, lr, seed, momentum)
     return Result(*streaming_diloco(run), sent_bits(cell, 4) / mean_s(cell, 4))
+
+
+def streaming_with_both_ends(cell: Cell, lr: float, seed: int, momentum: float) -> list[Result]:
+    """Return its results without and with a last mean."""
+    endings = streaming_endings(_run(cell, lr, seed, momentum))
+    return [Result(*each, cell.bits * each.seconds / cell.steps) for each in endings]
+
+
+def sparse(cell: Cell, lr: float, seed: int, outer: float) -> Result:
+    """Return the result of SparseLoCo."""
+    return Result(*sparse_loco(_run(cell, lr, seed, outer)), cell.bits)
+
+
+class PowerLearner(PartLearner):
+    """Makes its steps with PowerSGD's gradient of this `rank` (Vogels et al., arXiv 1905.13727).
+
+    That code is linear, so one learner with the whole batch stands for all workers.
+    """
+
+    def __init__(self, cell: Cell, lr: float, seed: int, rank: int) -> None:
+        super().__init__(replace(cell, workers=1), lr, seed)
+        trained = [each for each in self.model.parameters() if each.requires_grad]
+        self._matrices = [each for each in trained if each.ndim > 1]
+        self._errors = [torch.zeros_like(each).flatten(1) for each in self._matrices]
+        self._rights = [torch.randn(each.shape[1], rank) for each in self._errors]
+        self.sent_values = sum(rank * sum(each.shape) for each in self._errors)
+        self.sent_values += sum(each.numel() for each in trained if each.ndim < 2)
+
+    def _apply_gradients(self) -> None:
+        for matrix, error, right in zip(self._matrices, self._errors, self._rights, strict=True):
+            error += matrix.grad.flatten(1)
+            left = torch.linalg.qr(error @ right).Q
+            right.copy_(error.T @ left)
+            matrix.grad = (left @ right.T).view_as(matrix)
+            error -= matrix.grad.flatten(1)
+        super()._apply_gradients()
+
+
+def power_sgd(cell: Cell, lr: float, seed: int, rank: float) -> Result:
+    """Return the result of PowerSGD, whose two means are taken during the whole step."""
+    learner = PowerLearner(cell, lr, seed, int(rank))
+    for _ in range(cell.steps):
+        learner.step()
+    bits = MEAN_BITS * learner.sent_values / learner.vector.size
+    step_s = max(cell.straggler, mean_s(cell, bits) + cell.round_trip_s)
+    return Result(learner.loss_of(learner.vector), cell.steps * step_s, sent_bits(cell, bits))

@@ -23,6 +23,7 @@ from decent.tasks.gpt import GPT
 from decent.tasks.text import BYTES, Text
 
 PRETRAINED = "EleutherAI/pythia-14m"
+WIDE = "distilbert/distilgpt2"
 VOCABULARY = 1024
 """the most frequent tokens, which the pretrained model keeps; one of them stands for the rest"""
 WARM_UP = 0.1
@@ -114,6 +115,8 @@ def problem_of(name: str) -> Problem:
         return replace(images, owners=images.train[1] % 2)
     if name == "fine-tuning":
         return _fine_tuning()
+    if name == "wide":
+        return _wide()
     train, test = _python_sources(context=32)
     optimizer = _muon if name == "text with Muon" else _adamw
     return Problem(lambda: GPT(BYTES, 48, 2, 2), optimizer, _next_token, (train,), (test,), 16)
@@ -167,14 +170,33 @@ def _fine_tuning() -> Problem:
 
     Nine tenths of that model are its tables of tokens, so only the frequent tokens are kept.
     """
+    base, train, test = _with_frequent_tokens(PRETRAINED, lambda text: text)
+    return Problem(lambda: copy.deepcopy(base), _adamw, _next_token, train, test, 2)
+
+
+def _wide() -> Problem:
+    """Return the training of the first layer of a pretrained model that is 768 wide.
+
+    Its tables are frozen. Runs of spaces become one, since its tokenizer has a token for each.
+    """
+    base, train, test = _with_frequent_tokens(WIDE, lambda text: " ".join(text.split()))
+    del base.transformer.h[1:]
+    base.transformer.wpe.weight = nn.Parameter(base.transformer.wpe.weight[:32].clone())
+    for table in (base.transformer.wte, base.transformer.wpe, base.lm_head):
+        table.requires_grad_(False)
+    return Problem(lambda: copy.deepcopy(base), _adamw, _next_token, train, test, 2)
+
+
+def _with_frequent_tokens(name: str, prepare: Callable[[str], str]) -> tuple[Any, Batch, Batch]:
+    """Return a pretrained model with a small vocabulary, and tokens to train and to test it."""
     if find_spec("transformers") is None:
-        raise ImportError("the problem 'fine-tuning' needs transformers")
+        raise ImportError(f"a problem with {name} needs transformers")
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    tokenizer = AutoTokenizer.from_pretrained(PRETRAINED)
+    tokenizer = AutoTokenizer.from_pretrained(name)
     parts = []
     for windows, most in zip(_python_sources(context=256), (8000, 200), strict=True):
-        texts = [bytes(row).decode(errors="ignore") for row in windows.numpy()]
+        texts = [prepare(bytes(row).decode(errors="ignore")) for row in windows.numpy()]
         rows = tokenizer(texts[:: len(texts) // most])["input_ids"]
         parts.append(torch.tensor([row[:33] for row in rows if len(row) >= 33]))
     kept = torch.bincount(parts[0].flatten()).argsort(descending=True, stable=True)[:VOCABULARY]
@@ -182,8 +204,8 @@ def _fine_tuning() -> Problem:
     numbers = torch.full((len(tokenizer),), VOCABULARY - 1)
     numbers[kept] = torch.arange(VOCABULARY)
 
-    base = AutoModelForCausalLM.from_pretrained(PRETRAINED, dtype=torch.float32, use_cache=False)
+    base = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32, use_cache=False)
     for table in (base.get_input_embeddings(), base.get_output_embeddings()):
         table.weight = nn.Parameter(table.weight[kept])
     train, test = ((numbers[each],) for each in parts)
-    return Problem(lambda: copy.deepcopy(base), _adamw, _next_token, train, test, 2)
+    return base, train, test

@@ -78,11 +78,18 @@ def data_parallel_s(run: Run) -> float:
 
 
 def streaming_diloco(run: Run) -> Result:
+    """End Streaming DiLoCo with one more mean if that takes under 5 % of the time."""
+    without_mean, with_mean = streaming_endings(run)
+    return with_mean if with_mean.seconds < 1.05 * run.steps else without_mean
+
+
+def streaming_endings(run: Run) -> tuple[Result, Result]:
     """Average one of 8 fragments of the model after another, in 4 bits, as often as the link allows
     (Douillard et al., arXiv 2501.18512). A mean arrives when the next fragment leaves. It is
     followed by an outer step with Nesterov's momentum `option`; half of the local values are kept.
 
-    A slow worker makes as many local steps as its speed allows, and counts by them.
+    A slow worker makes as many local steps as its speed allows, and counts by them. Return the
+    result with the outer parameters, and that with one more mean.
     """
     learners = run.learners()
     outer = learners[0].vector.copy()
@@ -116,23 +123,21 @@ def streaming_diloco(run: Run) -> Result:
             arrival_s = max(step, sent * fragment_s) + ROUND_TRIP_S
             arriving.append((arrival_s, part, mean(changes)))
 
-    # It ends with the outer parameters, or with one more mean if that takes under 5 % of the time.
-    last_s = run.all_reduce_s(4)
-    if last_s < 0.05 * run.steps:
-        changes = [_rounded(each.vector - outer, 7) for each in learners]
-        return Result(learners[0].loss_of(outer + mean(changes)), run.steps + last_s)
+    changes = [_rounded(each.vector - outer, 7) for each in learners]
+    with_mean = Result(learners[0].loss_of(outer + mean(changes)), run.steps + run.all_reduce_s(4))
     for _, part, change in arriving:
         outer_step(part, change)
-    return Result(learners[0].loss_of(outer), max(run.steps, sent * fragment_s))
+    return Result(learners[0].loss_of(outer), max(run.steps, sent * fragment_s)), with_mean
 
 
 def sparse_loco(run: Run) -> Result:
     """Every 15 steps, send the largest entries of an error memory in 2 bits (Sarfi et al., arXiv
     2508.15706); more often if the link then carries all of them. The memory decays by 0.95, and the
-    outer step has the length `option`.
+    outer step has the length `option`. Each entry is averaged over the workers that have sent it.
 
     The paper's workers wait for each other's messages. Here these arrive at once, and are yet as
-    large as the link carries in a round, with positions at their entropy. That favours it.
+    large as the link carries in a round, with positions at their entropy. That favours it. Only the
+    last ones cost time.
     """
     every = min(15, math.ceil(2 * (run.workers - 1) / run.bits))
     learners = run.learners()
@@ -148,19 +153,23 @@ def sparse_loco(run: Run) -> Result:
         if step % every and step < run.steps:
             continue
         total = np.zeros_like(outer)
+        senders = np.zeros_like(outer)
         for learner, memory in zip(learners, memories, strict=True):
             memory *= 0.95
             memory += learner.vector - outer
             for start in range(0, outer.size, BLOCK):
                 block = memory[start : start + BLOCK]
-                largest = np.argsort(np.abs(block))[-math.ceil(share * block.size) :]
+                count = math.ceil(share * block.size)
+                largest = np.argpartition(np.abs(block), -count)[-count:]
                 values = _in_two_bits(block[largest])
                 block[largest] -= values
                 total[start + largest] += values
-        outer += run.option * total / run.workers
+                senders[start + largest] += 1
+        outer += run.option * total / np.maximum(1, senders)
         for learner in learners:
             learner.vector[:] = outer
-    return Result(learners[0].loss_of(outer), run.steps)
+    last_s = min(2, allowed) * (run.workers - 1) / run.bits + ROUND_TRIP_S / 2
+    return Result(learners[0].loss_of(outer), run.steps + last_s)
 
 
 def _rounded(values: Array, levels: int) -> Array:
