@@ -64,6 +64,8 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
     is_plain = has_plain_view(summary) and "virtual_s" not in summary
     parts = _overview(summary) if is_plain else _details(summary, width)
     limits = sooner.describe_limits(summary.get("limited_by", []))
+    if describe_gain(summary):
+        limits.append(sooner.OF_STEPS)
     if gain := [*filter(None, [Text(describe_gain(summary), "bold"), *map(Text, limits)])]:
         parts += ["", *gain]
     held_out = summary.get("held_out")

@@ -39,7 +39,7 @@ RATES = 0.25, 0.5, 1, 2, 4
 SEARCHES: dict[str, dict[str, Sequence[float]]] = {
     "alone": {"rate": RATES},
     "Streaming DiLoCo": {"last_mean": (0, 1), "momentum": (0.0, 0.3, 0.6, 0.9), "rate": RATES},
-    "SparseLoCo": {"outer": (0.25, 0.35, 0.5, 0.7, 1.0), "rate": RATES},
+    "SparseLoCo": {"outer": (0.125, 0.18, 0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0), "rate": RATES},
     "PowerSGD": {"rank": (1, 2, 4), "rate": RATES},
 }
 OWN: dict[str, tuple[list[str], dict[str, Any]]] = {
