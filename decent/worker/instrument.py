@@ -13,15 +13,19 @@ from decent.worker.wire.messages import Content
 Array = np.ndarray[Any, Any]
 
 
-class DenseUpdate(Protocol):
-    """The part of `continuous.dense.DenseVector` that instruments and drivers need."""
+class FullUpdate(Protocol):
+    """An update with a value for every parameter of a piece."""
+
+    def part(self, start: int, stop: int, factor: float) -> Array:
+        """Return the values from `start` to `stop`, times `factor`."""
+
+
+class DenseUpdate(FullUpdate, Protocol):
+    """The part of `continuous.dense.DenseVector` that drivers need."""
 
     bits: int
     scales: Array
     codes: Array
-
-    def part(self, start: int, stop: int, factor: float) -> Array:
-        """Return the values from `start` to `stop`, times `factor`."""
 
 
 class Instrument:
@@ -61,11 +65,11 @@ class Instrument:
     def on_update(self, content: Content, check: int, positions: Array, values: Array) -> None:
         """Observe that a sparse update adds `values` to the common model."""
 
-    def on_dense(self, chunks: range, update: DenseUpdate, factor: float) -> None:
+    def on_dense(self, chunks: range, update: FullUpdate, factor: float) -> None:
         """Observe that `factor` times a dense update is added to the parameters in `chunks`."""
 
     def on_dense_update(
-        self, content: Content, check: int, chunks: range, update: DenseUpdate, factor: float
+        self, content: Content, check: int, chunks: range, update: FullUpdate, factor: float
     ) -> None:
         """Observe that `factor` times a dense update is added to the common model."""
 

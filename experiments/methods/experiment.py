@@ -172,7 +172,7 @@ def _row(cell: str, contender: str, row: dict[str, Any]) -> dict[str, Any]:
 def plot(figures: dict[str, Any], folder: Path) -> None:
     """Draw each method's loss, with its time next to it."""
     cells = figures["cells"]
-    figure, panels = style.panels(math.ceil(len(cells) / 2), 2, width=4.6, height=2.1)
+    figure, panels = style.panels(2, math.ceil(len(cells) / 2), width=4.6, height=2.1)
     for axes in panels.flat[len(cells) :]:
         axes.remove()
     for axes, (name, rows) in zip(panels.flat, cells.items(), strict=False):

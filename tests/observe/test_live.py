@@ -219,3 +219,11 @@ def test_a_simulation_in_events_has_a_line_of_its_own() -> None:
     on = console(True)
     on.print(LiveView(on, "ridge").render([now]))
     assert "12/400" in written(on)
+
+
+def test_a_long_mean_shows_its_progress() -> None:
+    statuses = [
+        {"worker": 0, "state": "merging", "mean_share": 0.6, "mean_left_s": 40.0},
+        {"worker": 1, "state": "merging", "mean_share": 0.5, "mean_left_s": 75.0},
+    ]
+    assert describe_statuses(statuses, 2).endswith("mean of all models: 50 %, 0:01:15 left")

@@ -142,7 +142,7 @@ def encode(
         removed += gain
         ranks[number] = len(factors.weights)
         scales[number] = factors.scale / unit
-        data += [deflate.compress(each.tobytes()) for each in factors[1:] if len(factors.weights)]  # type: ignore[attr-defined]
+        data += [deflate.compress(each.tobytes()) for each in factors[1:] if len(factors.weights)]
     payload = b"".join([ranks.tobytes(), scales.tobytes(), *data, deflate.flush()])
     return np.frombuffer(payload, np.uint8), removed
 
@@ -181,7 +181,7 @@ def _factorize(matrix: Array, rows: Array) -> tuple[Factors, float]:
     rank = int(np.searchsorted(np.cumsum(factors.bounds()), EXACT))
     right = right[:rank] * (scale * weights[:rank, None]).astype(np.float32)
     gain = 2 * np.vdot(right, projected[:rank]) - np.vdot(right @ right.T, gram[:rank, :rank])
-    return Factors(scale, *(each[:rank] for each in factors[1:])), float(gain)  # type: ignore[index]
+    return Factors(scale, *(each[:rank] for each in factors[1:])), float(gain)
 
 
 def _principal(rows: Array) -> tuple[Array, Array]:

@@ -58,7 +58,7 @@ class GridEncoding(Encoding, ABC):
 
     @property
     def _packs(self) -> bool:
-        """Whether a byte may have two numbers."""
+        """Whether a byte may have two numbers. Deflate needs a bit for each byte."""
         return True
 
     def _on_other_z(self, peer: int) -> None:
@@ -85,9 +85,9 @@ class GridEncoding(Encoding, ABC):
         numbers = (values / steps).astype(np.int64) - np.rint(z / steps).astype(np.int64)
         folded = (numbers << 1) ^ (numbers >> 63)  # 0, −1, 1, … become 0, 1, 2, …
         width = max(1, -(-int(folded.max()).bit_length() // 8))
-        planes = folded.view(np.uint8).reshape(-1, 8).T[:width]
+        planes: Array = folded.view(np.uint8).reshape(-1, 8).T[:width]
         if folded.max() < 16 and self._packs and values.size > 1:
-            planes = np.append(planes, np.uint8(0))  # deflate needs a bit for each byte
+            planes = np.append(planes, np.uint8(0))
             planes = planes[:-1:2] | planes[1::2] << 4
         deflate = zlib.compressobj(1, wbits=RAW_DEFLATE, strategy=zlib.Z_RLE)
         check = m.checksum(values).to_bytes(CHECK_BYTES, "little")

@@ -32,7 +32,7 @@ import numpy as np
 
 from decent.dynamics import System, conserved_projection
 from decent.worker.context import Context
-from decent.worker.instrument import DenseUpdate, Instrument
+from decent.worker.instrument import FullUpdate, Instrument
 from decent.worker.ledger import entries
 from decent.worker.ledger.entries import Number, Sums
 from decent.worker.ledger.probes import PROBES, RandomProjections, StepMeter, audited_chunks
@@ -224,7 +224,7 @@ class Ledger(Instrument):
         self.probes = RandomProjections(seed)
         self.every = every
         self.due_step = every
-        self._projected = WeakKeyDictionary[DenseUpdate, list[tuple[int, Sums, float]]]()
+        self._projected = WeakKeyDictionary[FullUpdate, list[tuple[int, Sums, float]]]()
         self._record = record
         self._kept = kept
         self._stepped = stepped
@@ -312,18 +312,18 @@ class Ledger(Instrument):
         ]
         self._record_update(content, check, float(np.linalg.norm(values)), added)
 
-    def on_dense(self, chunks: range, update: DenseUpdate, factor: float) -> None:
+    def on_dense(self, chunks: range, update: FullUpdate, factor: float) -> None:
         for chunk, sums, norm in self._project(chunks, update):
             self._accounts.add_step(chunk, 0, factor * sums, abs(factor) * norm)
 
     def on_dense_update(
-        self, content: Content, check: int, chunks: range, update: DenseUpdate, factor: float
+        self, content: Content, check: int, chunks: range, update: FullUpdate, factor: float
     ) -> None:
         projected = self._project(chunks, update)
         size = factor * math.hypot(*(norm for _, _, norm in projected))
         self._record_update(content, check, size, [factor * sums for _, sums, _ in projected])
 
-    def _project(self, chunks: range, update: DenseUpdate) -> list[tuple[int, Sums, float]]:
+    def _project(self, chunks: range, update: FullUpdate) -> list[tuple[int, Sums, float]]:
         """Return each measured chunk of a dense update, with its projections and its norm."""
         if update not in self._projected:
             self._projected[update] = projected = []
