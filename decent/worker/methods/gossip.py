@@ -117,6 +117,12 @@ class GossipMethod(WholeModels):
         has_ended = self.parts.progress.ended and not self.context.is_leaving
         return has_ended or self.is_joining or self.expects_restored or self.meetings.is_open
 
+    def exchanges_made(self) -> float:
+        """Count factors by their bits, because they leave out most of a step's noise."""
+        stats = self.context.stats
+        lacking = stats.factored_values - 8 * stats.factor_bytes
+        return super().exchanges_made() - lacking / self.slots.values
+
     def next_use(self, next_contact: float) -> float:
         return self.context.clock.steps + 1 if self.exchanges.has_work else next_contact
 
