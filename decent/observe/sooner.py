@@ -14,7 +14,7 @@ NOTABLE = 0.1
 """the share of the training's time from which a cause of delay is named"""
 LEAST_ROUNDS = 10
 """rounds of updates before which the speed of a link is not known"""
-OF_STEPS = "this compares the time for the same steps, with the merge, and not for the same loss"
+OF_STEPS = "this compares the time for the same steps, not for the same loss"
 LIMITS = {
     "whole batches": "limited by the script: its steps are not divided among the machines",
     "small batches": "limited by small batches: much of a step does not get shorter with fewer "

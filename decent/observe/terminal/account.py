@@ -163,7 +163,7 @@ def describe_account(summary: Summary) -> str:
             f"{100 * share:.0f} % of the exchanges were in low-rank factors of {bits:.2g} bits per "
             "value, because signs would have taken too long"
         )
-    if "waits" in account:
+    if "waits" in account and (account["waits"]["steps"] or account["waits"]["expected"] < 1):
         lines.append(_describe_waits(account["waits"]))
     if "means" in account and summary["averaging"] in BLOCKING:
         done, due = account["means"]

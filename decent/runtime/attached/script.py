@@ -628,8 +628,11 @@ class ScriptObserver:
             return
         self.turns.announce_script_ended()
         if self.training is not None:
-            with self._in_decent_code():
-                self.training.merge_without_loading(self._kinds)
+            try:
+                with self._in_decent_code():
+                    self.training.merge_without_loading(self._kinds)
+            except KeyboardInterrupt:  # the run was stopped, and atexit would print a traceback
+                return
         self.compare_with_merged()
         self._report_gain()
         if self._are_writes_hidden:  # the run has ended first
