@@ -43,7 +43,7 @@ class LinkMeter:
 
     @property
     def idle_steps(self) -> int:
-        """between two rounds. A single long pause was an outage."""
+        """The steps between two rounds. A single long pause was an outage."""
         return min(self._idle_steps)
 
     def on_round(self, steps: int) -> None:

@@ -15,7 +15,7 @@ import copy
 import math
 import zlib
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 import numpy as np
@@ -35,8 +35,9 @@ the distance was usually larger during training, as before a decay of the rate, 
 COARSE = 4.0, 1 / 4
 """the same for a mean that would take long"""
 FINE_BITS = 6
-COSTLY = 0.05
-"""A mean takes long if so many bits need this share of the training's time, on a slow link."""
+COSTLY, LONG_S, SLOW_STEPS = 0.05, 10.0, 2
+"""A mean takes long if so many bits need this share of the training's time and these seconds, on a
+link on which one bit takes more than these steps."""
 WITHOUT_DISTANCE = 2**-10
 """replaces both while no edge has measured the distance; about the precision of float16"""
 CHECK_BYTES = 8
@@ -124,6 +125,7 @@ class EdgeEncoding(GridEncoding):
     """For a mean whose trees follow the edges of `gossip`, while that pauses."""
 
     gossip: EdgeGossip
+    may_coarsen: bool = True
 
     def _z(self, peer: int, span: slice, agreed: int) -> Array:
         edge = self.gossip.edges.get(peer)
@@ -148,9 +150,11 @@ class EdgeEncoding(GridEncoding):
 
     def _is_costly(self) -> bool:
         context = self.gossip.context
-        steps = self.gossip.signs_s() / (context.clock.step_s or math.inf)
-        is_long = steps > 2 and FINE_BITS * steps > COSTLY * context.clock.steps
-        return is_long and context.limits.shortens_ends
+        bit_s = self.gossip.signs_s()
+        step_s = context.clock.step_s or math.inf
+        is_slow = bit_s > SLOW_STEPS * step_s
+        is_long = FINE_BITS * bit_s > max(LONG_S, COSTLY * context.clock.steps * step_s)
+        return is_slow and is_long and self.may_coarsen and context.limits.shortens_ends
 
     @property
     def _packs(self) -> bool:
@@ -172,7 +176,7 @@ class EdgeEncoding(GridEncoding):
         """Return a chunk of this worker's model for one that has no z: encoded, or the values."""
         span = self.gossip.slots.slice_of(chunk)
         values: Array = self.gossip.slots.array[0, span].copy()
-        encoded = self.encode(values, span, 0)
+        encoded = replace(self, may_coarsen=False).encode(values, span, 0)
         return (
             values
             if encoded is None
