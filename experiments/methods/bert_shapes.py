@@ -52,9 +52,11 @@ def measure(name: str, costs: Costs, sends_factors: bool) -> Row:
         clock=StepClock,
         codec=codecs.get("sign"),
         shapes=SHAPES,
+        steps=10_000,
         learner=lambda worker: None,
         paces=[Pace(STEP_S)] * 2,
     )
+    workers.run(STEP_S / 2)  # z begins with the same model at both ends
     for me, worker in workers.workers.items():
         stream(0, "changes", me).standard_normal(dtype=np.float32, out=worker.slots.array[0])
         worker.slots.array[0] *= 1e-3
