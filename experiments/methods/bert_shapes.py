@@ -37,7 +37,7 @@ SHAPES = (30522, 768), (512, 768), (2, 768), (768,), (768,), *LAYER * 12
 VALUES = sum(map(math.prod, SHAPES))
 STEP_S = 0.093
 BPS = 20e6
-SETTLE_S, MEASURED_S = 4, 12
+SETTLE_S, MEASURED_S = 7, 12
 
 
 def measure(name: str, costs: Costs, sends_factors: bool) -> Row:
@@ -62,13 +62,13 @@ def measure(name: str, costs: Costs, sends_factors: bool) -> Row:
         worker.slots.array[0] *= 1e-3
     tracemalloc.start()
     workers.run(SETTLE_S)
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()  # which slows everything down
     stats = workers.workers[0].context.stats
     mixed, factored, sent = stats.values_mixed, stats.factored_values, stats.bytes_sent
     began_s = time.process_time()
     workers.run(SETTLE_S + MEASURED_S)
     took_s = time.process_time() - began_s
-    _, peak = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
     mixed = stats.values_mixed - mixed
     return {
         "code": name,
