@@ -180,6 +180,7 @@ class Liar:
             "yields": self._near(0, 0.95),
             "checks": choice([(), mark.checks, counts()]),
             "catches_up": self.random.random() < 0.1,
+            "needs_mean": self.random.random() < 0.1,
             "content": m.Content(root, origin, number, previous, self._near(0, 0.9), code),
             "timing": choice([None, timing]),
             "sent_s": choice([self.victim.context.now_s] * 20 + [-1e12]),

@@ -249,12 +249,12 @@ def test_a_damaged_chunk_of_a_gossip_merge_is_never_accepted() -> None:
         COMPLETE, Gossip(), Poisson(), initial=np.ones((5, 600), "f4"), learner=dither,
         limits=replace(LIMITS, chunk=600), codec=codecs.get("sign"), steps=3, merge=False,
     ).run(10)  # fmt: skip
-    encoding, span = c.workers[0].meetings.encoding, slice(0, 600)
+    encoding, span = c.workers[0].meetings.encoding(), slice(0, 600)
     rounded = encoding.encode(c.workers[0].slots.array[0], span, 0)
     assert rounded is not None
     random = Random(mutations.seed())
     for _ in range(packets(2_000)):
-        payload = encoding.payload_for(1, rounded.values, span, rounded.payload).copy()
+        payload = encoding.payload_for(1, rounded.values, span, rounded.payload, 0).copy()
         assert payload.nbytes < rounded.values.nbytes
         for _ in range(random.choice([0, 1, 1, 9])):
             payload[random.randrange(payload.size)] = random.randrange(256)
