@@ -629,7 +629,7 @@ class PeerSession(Session):
 
     @property
     def has_much_unsent(self) -> bool:
-        """Whether the common model lacks much of what this worker or a peer has learned."""
+        """True if this worker or a peer has many changes that it has not sent yet."""
         return self.met_step < 0 or self._shared.counters()["unsent_share"] > NOTABLY_UNSENT
 
     @property

@@ -59,7 +59,7 @@ class GridEncoding(Encoding, ABC):
 
     @property
     def _packs(self) -> bool:
-        """Whether a byte may have two numbers. Deflate needs a bit for each byte."""
+        """Whether to pack two small numbers into a byte, which deflate compresses better."""
         return True
 
     def _on_other_z(self, peer: int) -> None:
