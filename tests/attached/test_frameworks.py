@@ -192,6 +192,7 @@ class Notes(keras.layers.Layer):
     def call(self, values, training=False):
         if training and values.device.type == "cpu":
             toy.note(read=values[:, 0].long().tolist(), noise=torch.rand(()).item())
+            toy.pause(0.002 * len(values))
         return values[:, 1:]
 
 keras.utils.set_random_seed(0)
@@ -210,6 +211,14 @@ def test_keras_with_an_optimizer_of_its_own(project: Project) -> None:
     both.check_same_job(2)
     both.check_divided(2)
     assert len({*both.together.noted("loss")}) == 1
+
+
+def test_a_keras_schedule_goes_on_in_steps_of_which_a_worker_has_no_part(project: Project) -> None:
+    script = changed(KERAS, "0.002 * len(values)", "0.002 * len(values) + 0.03 * toy.ME")
+    script = changed(script, "Adam(0.05)", "Adam(keras.optimizers.schedules.CosineDecay(0.1, 150))")
+    both = Comparison(project, script + "toy.note(same=float(model.optimizer.learning_rate))")
+    run = both.check_same_job(2)
+    assert "worker 1 had no part of the last steps" in str(run.summary["notices"])
 
 
 EVALUATES_EACH_EPOCH = """

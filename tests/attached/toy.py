@@ -74,9 +74,16 @@ def scheduler(kind, optimizer, steps):
     return torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0.1 if kind == "linear" else 1, steps)
 
 
+def pause(seconds):
+    """Let a worker's forward pass take so long. A run alone needs no pauses."""
+    if "WITHOUT_PAUSES" not in os.environ:
+        modelled_s.append(seconds)
+        time.sleep(seconds)
+
+
 class Sums(torch.nn.Module):
     pause_s = 0.002
-    """for each sample, so that dividing a batch pays. A run alone needs none"""
+    """for each sample, so that dividing a batch pays"""
 
     def __init__(self):
         super().__init__()
@@ -85,9 +92,7 @@ class Sums(torch.nn.Module):
     def forward(self, i, x, labels):
         if self.training:
             note(read=i.tolist(), noise=torch.rand(()).item())
-            if "WITHOUT_PAUSES" not in os.environ:
-                modelled_s.append(self.pause_s * len(i))
-                time.sleep(modelled_s[-1])
+            pause(self.pause_s * len(i))
         device = self.net.weight.device
         return {"loss": torch.nn.functional.mse_loss(self.net(x.to(device)), labels.to(device))}
 

@@ -22,7 +22,13 @@ def attach(script: ScriptObserver, module: ModuleType) -> None:
 
 
 def _with_scaled_rate(rate: Any) -> Any:
-    return rate.getter(lambda optimizer: _scaled_rate(rate.fget(optimizer), optimizer))
+    def scaled_rate(optimizer: Any) -> Any:
+        steps = vars(optimizer).get("decent_steps")
+        if steps is None or steps.rate is None:
+            return rate.fget(optimizer)
+        return steps.rate * steps.param_groups[0]["lr"]
+
+    return rate.getter(scaled_rate)
 
 
 def _apply(
@@ -42,9 +48,7 @@ def _apply(
             type(optimizer).__name__, (_KerasOptimizer,), {}
         )  # the name says if it is like Adam
         vars(optimizer)["decent_steps"] = kind(optimizer, variables)
-    steps = optimizer.decent_steps
-    steps.apply = partial(original, optimizer, grads, variables)
-    steps.step()
+    optimizer.decent_steps.step_with(optimizer, partial(original, optimizer, grads, variables))
 
 
 @cache
@@ -59,24 +63,39 @@ def _observe_models(script: ScriptObserver) -> None:
         wrap_attribute(sys.modules["keras"].Model, name, partial(look, name != "evaluate"))
 
 
-def _scaled_rate(rate: Any, optimizer: Any) -> Any:
-    steps = vars(optimizer).get("decent_steps")
-    factor = 1.0 if steps is None else steps.param_groups[0]["lr"]
-    return rate if factor == 1 else rate * factor
-
-
 class _KerasOptimizer(Optimizer):
     """A torch optimizer that wraps one of Keras. Its `lr` multiplies the Keras learning rate."""
 
-    apply: Callable[[], None]
+    _apply: Callable[[], None]
 
     def __init__(self, optimizer: Any, variables: Sequence[Any]) -> None:
         settings = {"lr": 1.0, "alpha": getattr(optimizer, "beta_2", 0.9)}
         super().__init__([each.value for each in variables], settings)
+        self.rate: Any = None
+        """of the present step, by the script's schedule; None between steps"""
         self._variables = optimizer.variables
+        self._counter = optimizer._iterations  # `iterations` is a copy if gradients accumulate
+        self._own_steps = self._counter.value.clone()
+
+    def step_with(self, optimizer: Any, apply: Callable[[], None]) -> None:
+        """Make the step `apply`, unless this worker has no part of it.
+
+        Keras has one counter for its schedules and for Adam's bias. The script and the schedules
+        see it count all steps. The update sees only those that this worker has made.
+        """
+        all_steps = self._counter.value + 1
+        self.rate = optimizer.learning_rate
+        self._apply = apply
+        self._counter.assign(self._own_steps)
+        try:
+            self.step()
+        finally:
+            self.rate = None
+            self._own_steps = self._counter.value.clone()
+            self._counter.assign(all_steps)
 
     def step(self, closure: Any = None) -> Any:
-        self.apply()
+        self._apply()
 
     def state_dict(self) -> dict[str, Any]:
         return {"variables": [each.value.detach() for each in self._variables]}
