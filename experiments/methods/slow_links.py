@@ -1,6 +1,8 @@
 """Compare the methods on uplinks of 0.03 bits, with a pretrained model, in virtual time.
 
     python experiments/methods/slow_links.py slow      four workers and all rivals, on three seeds
+    python experiments/methods/slow_links.py rate      gossip with its own search
+    python experiments/methods/slow_links.py busy      both codes, if the processor sets the pace
     python experiments/methods/slow_links.py others    2 and 8 workers, and a longer training
 
 Each part stores its rows in results/, and replaces its table in the README. An interrupted run
@@ -12,6 +14,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import astuple, replace
+from functools import partial
 from pathlib import Path
 from statistics import stdev
 from typing import Any
@@ -23,7 +26,7 @@ HERE = Path(__file__).resolve().parent
 sys.path[0] = str(HERE.parent)
 
 from methods import published  # noqa: E402
-from methods.cells import Cell, Result, together  # noqa: E402
+from methods.cells import Cell, PartLearner, Result, together  # noqa: E402
 from methods.experiment import GOSSIP, Choice, Trainings, mean_of  # noqa: E402
 from stored_tables import Row, store_rows  # noqa: E402
 
@@ -32,6 +35,8 @@ from decent.dev.reproduce.provenance import (  # noqa: E402
     digest_code,
     digest_experiment,
 )
+from decent.worker.costs import Costs  # noqa: E402
+from decent.worker.gossip.choice import RANK_WORK, SOONER  # noqa: E402
 
 CELL = Cell("wide", batch=8, lr=0.0012, workers=4, steps=240, bits=0.03, pieces=0)
 SEEDS = 1, 2, 3
@@ -42,6 +47,9 @@ SEARCHES: dict[str, dict[str, Sequence[float]]] = {
     "SparseLoCo": {"outer": (0.125, 0.18, 0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0), "rate": RATES},
     "PowerSGD": {"rank": (1, 2, 4), "rate": RATES},
 }
+OWN_RATE = "gossip, own rate"
+BERT_BITS = 0.017
+"""of BERT-base behind 20 Mbit/s, at steps of 0.093 s"""
 OWN: dict[str, tuple[list[str], dict[str, Any]]] = {
     "gossip": ([GOSSIP], {}),
     "gossip in signs": ([GOSSIP], {"sends_factors": False}),
@@ -64,8 +72,8 @@ class SlowTrainings(Trainings):
     def result(self, contender: str, choice: Choice, seed: int) -> Result:
         options = dict(choice)
         given = self.cell, self.cell.lr * options.pop("rate"), seed
-        if contender in OWN:
-            words, limits = OWN[contender]
+        if contender in OWN or contender == OWN_RATE:
+            words, limits = OWN.get(contender, OWN["gossip"])
             return Result(*self.once(together, *given, words, **limits))
         if contender == "Streaming DiLoCo":
             ending = int(options.pop("last_mean"))
@@ -84,7 +92,7 @@ class SlowTrainings(Trainings):
             "method": contender,
             "loss": f"{mean.loss:.3f}{spread}",
             "seconds": round(mean.seconds),
-            "of these, the end": round(mean.end_s) if contender in OWN else "",
+            "of these, the end": round(mean.end_s) or "",
             "speed-up": f"{self.speedup(mean, seeds):.2f}",
             "chosen": ", ".join(f"{key} {value:g}" for key, value in choice.items()),
         }
@@ -92,26 +100,55 @@ class SlowTrainings(Trainings):
 
 def trainings_of(cell: Cell) -> SlowTrainings:
     kept = KeptResults("runs/slow-links-so-far.jsonl")
-    return SlowTrainings(cell, kept, digest_experiment(HERE), SEARCHES)
+    return SlowTrainings(
+        cell, kept, digest_experiment(HERE), SEARCHES | {OWN_RATE: {"rate": RATES}}
+    )
 
 
-def measure(part: str) -> Iterator[Row]:
-    if part == "slow":
-        for contender in dict.fromkeys(["alone", *OWN, *SEARCHES]):
-            yield trainings_of(CELL).row(contender, SEEDS)
-        return
+def on_busy_processors() -> Iterator[Row]:
+    """Compare the codes on a processor that is just fast enough for the rule to choose factors."""
+    cell = replace(CELL, bits=BERT_BITS)
+    trainings = trainings_of(cell)
+    lr = cell.lr * trainings.tuned("alone")["rate"]
+    values = PartLearner(cell, lr, 0).vector.size
+    factors_s = 1 / BERT_BITS / (1.1 * SOONER) / (1 + RANK_WORK) / values
+    slow = Costs(factors_s=factors_s, factor_bit_s=3 * factors_s)  # the ratio of a real core
+    for code, limits in ("signs", {"sends_factors": False}), ("factors", {"costs": slow}):
+        result = Result(*trainings.once(together, cell, lr, SEEDS[0], [GOSSIP], **limits))
+        yield {
+            "code": code,
+            "loss": result.loss,
+            "seconds": round(result.seconds),
+            "of these, the end": round(result.end_s),
+            "speed-up": f"{trainings.speedup(result, SEEDS[:1]):.2f}",
+        }
+
+
+def with_other_sizes() -> Iterator[Row]:
     for workers, steps in (2, CELL.steps), (8, CELL.steps), (4, 4 * CELL.steps):
         trainings = trainings_of(replace(CELL, workers=workers, steps=steps))
         for contender in "alone", "gossip":
             yield {"workers": workers, "steps": steps} | trainings.row(contender, SEEDS[:1])
 
 
+def compare(*contenders: str) -> Iterator[Row]:
+    return (trainings_of(CELL).row(each, SEEDS) for each in dict.fromkeys(contenders))
+
+
+PARTS: dict[str, Callable[[], Iterator[Row]]] = {
+    "slow": partial(compare, "alone", *OWN, *SEARCHES),
+    "rate": partial(compare, OWN_RATE),
+    "busy": on_busy_processors,
+    "others": with_other_sizes,
+}
+
+
 @click.command(help=__doc__.partition("\n")[0])
-@click.argument("part", type=click.Choice(["slow", "others"]))
+@click.argument("part", type=click.Choice([*PARTS]))
 def main(part: str) -> None:
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
-    store_rows(HERE, part, measure(part))
+    store_rows(HERE, part, PARTS[part]())
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ FIRST_BITS = 0.05
 LEAST_BITS, MOST_BITS = 0.01, 0.5
 RANK_WORK = 0.5
 """A processor that limits the rounds spends this share of their fixed cost on a higher rank."""
-SOONER = 1.5
+SOONER = 2.0
 """A round in factors carries less than one in signs, so it has to be so many times as short."""
 ADVISED_BELOW = 0.1
 """bits per parameter and step of an uplink"""
