@@ -70,6 +70,13 @@ def test_a_named_story(name: str) -> None:
     assert_holds(NAMED[name])
 
 
+@pytest.mark.parametrize("kind", ["sleep", "split", "restart"])
+def test_the_stories_in_factors_send_factors(kind: str) -> None:
+    workers = World(NAMED[f"{kind} in factors"]).play(700).cluster.workers
+    for me in 0, 2, 3:  # a worker that has restarted sends signs until its edges have settled
+        assert workers[me].context.stats.factored_values > 2 * workers[me].slots.values
+
+
 def test_an_old_split_is_found_in_the_last_seconds() -> None:
     """Each side has lost twenty machines since, so it rarely looks for the other."""
     lost = range(2, 42)
