@@ -32,7 +32,7 @@ ONE_WORKER = (
     "starting one worker, because this machine has no GPU for a second one. To end sooner, add "
     "--invite 1 for another machine. A script that trains on the processor can use -n 2"
 )
-LAUNCHER_ONLY = ("--hosts", "--engine", "-n", "--workers", "--until")
+LAUNCHER_ONLY = ("--hosts", "--rendezvous", "--engine", "-n", "--workers", "--until")
 """options with a value that are not passed on to `decent worker` on other machines"""
 
 
@@ -114,7 +114,7 @@ def _count_or_any(ctx: click.Context, option: click.Parameter, text: Any) -> flo
 @click.option(
     "--rendezvous",
     metavar="HOST:PORT",
-    help="With --invite: a `decent relay` where the machines meet.  [this machine]",
+    help="With --invite or --hosts: where the machines meet, such as a `decent relay`.",
 )
 @click.option(
     "--wait",
@@ -193,8 +193,10 @@ def launch(
         raise click.UsageError(
             "--invite cannot be combined with --hosts, --engine, --resume or --dry-run"
         )
-    if rendezvous and not places:
-        raise click.UsageError("--rendezvous needs --invite; `decent worker` also takes it")
+    if rendezvous and not (places or hosts):
+        raise click.UsageError(
+            "--rendezvous needs --invite or --hosts; `decent worker` also takes it"
+        )
     if (wait_for or data or maps_port is not None or given["machine"]) and not places:
         raise click.UsageError("--wait, --send, --[no-]port-mapping and --name need --invite")
     if maps_port and rendezvous:
@@ -212,15 +214,15 @@ def launch(
         )
         ctx.exit(launch_with_invitation(invite, target, own, script, [*ours, *others]))
     machines = parse_hosts(hosts) if hosts else []
+    say = partial(click.echo, err=True)
+    on_hosts = partial(remote.launch, machines, print_line=say, rendezvous=rendezvous)
     if hosts:
         total = sum(each.workers for each in machines)
         if own.workers not in (None, total):
             raise click.UsageError(f"-n {own.workers}, but --hosts {hosts} has {total} workers")
         own = replace(own, workers=total)
         if resume:  # the hosts have the run, and this machine need not
-            ctx.exit(
-                remote.launch(machines, arguments_for_workers(ctx), partial(click.echo, err=True))
-            )
+            ctx.exit(on_hosts(arguments_for_workers(ctx)))
     start: Engine = launch
     first_worker = 0
     if resume is None:
@@ -248,9 +250,9 @@ def launch(
         words = ["-o", str(new_name(plan.name)), *words]
     execution.check_insecure(plan.config, confirmed=own.insecure)
     if dry_run:
-        _print_dry_run(plan, remote.ssh_commands(machines, words), engine, words)
+        _print_dry_run(plan, remote.ssh_commands(machines, words, rendezvous), engine, words)
     elif hosts:
-        ctx.exit(remote.launch(machines, words, partial(click.echo, err=True)))
+        ctx.exit(on_hosts(words))
     elif engine == "slurm":
         gpus = capacity.gpus_of_worker(plan.config)
         slurm.launch(plan.topology.n, runtime.fixed_threads, gpus, words)

@@ -125,13 +125,15 @@ folder = click.option(
     metavar="DIR",
     help="Folder for the results. It must be new or empty.  [runs/NAME-TIME]",
 )
-settings = click.option(
-    "--set",
-    "settings",
-    multiple=True,
-    metavar="KEY=VALUE",
-    help="Set a configuration key, such as steps=500 or task.alpha=0.3. Repeatable.",
-)
+
+
+def settings_such_as(examples: str) -> Callable[[Any], Any]:
+    """Return the option --set, with these `examples` in its help."""
+    text = f"Set a configuration key, such as {examples}. Repeatable."
+    return click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help=text)
+
+
+settings = settings_such_as("steps=500 or task.alpha=0.3")
 links = click.option(
     "--link",
     multiple=True,

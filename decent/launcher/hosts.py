@@ -25,6 +25,7 @@ from decent.errors import ConfigError, RuntimeFault
 from decent.files.reminders import reminding
 from decent.files.run_folder import RunFolder
 from decent.inputs.host_list import Host
+from decent.inputs.trust import TRUSTED
 from decent.runtime.shared.processes import FAILED, MISUSED
 from decent.system import WINDOWS
 from decent.system.signals import interrupt_self, kill_self
@@ -49,15 +50,16 @@ def launch(
     arguments: Sequence[str],
     print_line: Callable[[str], None],
     summary: IO[str] | None = None,
+    rendezvous: str | None = None,
 ) -> int:
     """Run `decent worker` with `arguments` on each host, and return the highest exit code. The
     summary is written to a file, or to our standard output."""
     check_system()
-    token = secrets.token_urlsafe(24)
+    token = token_for(rendezvous)
     running: dict[str, subprocess.Popen[str]] = {}
     readers = []
     has_begun: dict[str, threading.Event] = {}
-    for name, command in ssh_commands(hosts, arguments).items():
+    for name, command in ssh_commands(hosts, arguments, rendezvous).items():
         ours, theirs = os.pipe()
         process = subprocess.Popen(
             command,
@@ -129,22 +131,21 @@ def _copy_results(
                 results.flush()
 
 
-def ssh_commands(hosts: Sequence[Host], arguments: Sequence[str]) -> dict[str, list[str]]:
+def ssh_commands(
+    hosts: Sequence[Host], arguments: Sequence[str], rendezvous: str | None = None
+) -> dict[str, list[str]]:
     """Return the command that starts the workers of each host, by the host's name and its first
     worker."""
     found: dict[str, list[str]] = {}
     first = 0
     total = sum(host.workers for host in hosts)
-    rendezvous = new_rendezvous(hosts[0].name) if hosts else ""
+    rendezvous = rendezvous or (new_rendezvous(hosts[0].name) if hosts else "")
     for host in hosts:
         last = first + host.workers - 1
         own = ["--place", f"{first}-{last}", "-n", str(total), "--rendezvous", rendezvous]
         own += ["--hosts", ",".join(f"{each.name}:{each.workers}" for each in hosts)]
-        path = f"PYTHONPATH={os.environ.get('PYTHONPATH', '')}"
-        worker = ["env", path, sys.executable, "-m", "decent", "worker", *own]
-        command = shlex.join([*worker, "--attached", "ssh", *arguments])
-        remote_command = f"cd {shlex.quote(os.getcwd())} && echo {BEGINNING} && exec {command}"
-        found[f"{host.name}:{first}"] = [*_ssh_client(), *OPTIONS, host.name, remote_command]
+        words = ["decent", "worker", *own, "--attached", "ssh", *arguments]
+        found[f"{host.name}:{first}"] = ssh_command(host.name, words, os.getcwd())
         first = last + 1
     return found
 
@@ -154,9 +155,17 @@ def new_rendezvous(host: str) -> str:
     return f"{host_address(host)}:{secrets.choice(range(*PORTS))}"
 
 
-def ssh_command(host: str, words: Sequence[str]) -> list[str]:
-    """Return the command that runs `words` at `host`."""
-    return [*_ssh_client(), *OPTIONS, host, f"exec {shlex.join(words)}"]
+def token_for(rendezvous: str | None) -> str:
+    """Return a run's secret: a new one, unless the user's `rendezvous` may be a relay with one."""
+    return (rendezvous and os.environ.get("DECENT_TOKEN")) or secrets.token_urlsafe(24)
+
+
+def ssh_command(host: str, module: Sequence[str], folder: str = ".") -> list[str]:
+    """Return the command that prints `BEGINNING` at `host`, and runs a `module` with arguments."""
+    variables = [f"{key}={os.environ.get(key, '')}" for key in ("PYTHONPATH", TRUSTED)]
+    command = shlex.join(["env", *variables, sys.executable, "-m", *module])
+    remote_command = f"cd {shlex.quote(folder)} && echo {BEGINNING} && exec {command}"
+    return [*_ssh_client(), *OPTIONS, host, remote_command]
 
 
 def check_system() -> None:

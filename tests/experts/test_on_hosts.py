@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -15,6 +17,7 @@ import numpy as np
 import psutil
 import pytest
 from cli.conftest import decent
+from PIL import Image
 from sklearn.datasets import load_digits
 
 from decent import config
@@ -23,6 +26,7 @@ from decent.experts.folder import store
 from decent.experts.launch.common_run import common_run
 from decent.experts.launch.mirror import PIECE_BYTES, LocalFiles, mirror
 from decent.experts.model import settings
+from decent.files.digests import check_digest, remove_with_digest, writing_in_place
 
 SSH = """#!/bin/sh
 [ $1 = -G ] && echo hostname 127.0.0.1 && exit
@@ -38,9 +42,17 @@ expert = { steps = 4000, options = { width = 16, depth = 1 } }
 router = { steps = 20, options = { width = 16, depth = 1 } }
 sampling = { steps = 2, preview_every = 0 }
 """
+PHOTOS = """
+data = { source = "photos", conditional = true }
+partition = { experts = 2, fine = 8 }
+common.steps = 0
+expert = { steps = 3, options = { width = 16, depth = 1 } }
+router = { steps = 3, options = { width = 16, depth = 1 } }
+sampling = { steps = 2, preview_every = 2 }
+"""
 OUT = Path("runs/experts-job")
 LOG = Path("log")
-Start = Callable[[str], subprocess.Popen[bytes]]
+Start = Callable[..., subprocess.Popen[bytes]]
 
 
 @pytest.fixture
@@ -53,10 +65,10 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     np.savez("digits.npz", x=digits.images[:, None], labels=digits.target)
     started = []
 
-    def start(hosts: str) -> subprocess.Popen[bytes]:
+    def start(hosts: str, *options: str) -> subprocess.Popen[bytes]:
         command = [sys.executable, "-m", "decent", "experts", "run", "job.toml", "--hosts", hosts]
         with LOG.open("w") as log:
-            started.append(subprocess.Popen(command, stdout=log, stderr=log))
+            started.append(subprocess.Popen([*command, *options], stdout=log, stderr=log))
         return started[-1]
 
     yield start
@@ -94,6 +106,8 @@ def test_a_host_is_lost_in_each_phase(start: Start) -> None:
     assert store.record(OUT / "common").workers == 4
     assert (OUT / "samples.png").is_file()
     assert {each.parts[0] for each in Path().glob("*/.decent/experts/*")} == {"a", line[0]}
+    assert "merged from 3 of 4 workers" in LOG.read_text()
+    assert re.search(r"remain in a:~/\.decent/experts/\w+-a, \w:", LOG.read_text())
 
     moved = store.record(OUT / name).digest
     shutil.rmtree(OUT / name)
@@ -126,8 +140,9 @@ def test_the_same_command_continues_in_each_phase(start: Start) -> None:
 @pytest.mark.parametrize("size", [0, 1, PIECE_BYTES, PIECE_BYTES + 1])
 def test_only_what_differs_is_copied(size: int, tmp_path: Path) -> None:
     source, target = LocalFiles(tmp_path / "a"), LocalFiles(tmp_path / "b")
-    for files, name in [(source, "x/same"), (target, "x/same"), (target, "x/old")]:
-        files.write(name, 0, b"1")
+    for name in "a/x/same", "b/x/same", "b/x/old", "b/x/older.arriving":
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_bytes(b"1")
     content = np.random.default_rng(0).bytes(size)
     (tmp_path / "a/x/new").write_bytes(content)
     before = (tmp_path / "b/x/same").stat().st_ino
@@ -139,6 +154,83 @@ def test_only_what_differs_is_copied(size: int, tmp_path: Path) -> None:
     assert (tmp_path / "b/x/same").stat().st_ino == before
     with pytest.raises(RuntimeFault, match="outside the ensemble"):
         target.write("x/../../c", 0, b"")
+
+
+class BusyHost(LocalFiles):
+    """Makes a checkpoint for each piece that is read, keeps two, and is lost after `reads`."""
+
+    made = 0
+    reads = 10**6
+
+    def make_checkpoint(self) -> None:
+        self.made += 1
+        folder = self.folder / "run/checkpoints"
+        with writing_in_place(folder / f"{self.made:03}.pt") as file:
+            file.write(bytes([self.made]) * (3 * PIECE_BYTES + 1))
+        remove_with_digest(folder / f"{self.made - 2:03}.pt")
+        with (self.folder / "run/log").open("a") as log:
+            log.write("one more\n")
+
+    def read(self, name: str, offset: int) -> bytes:
+        self.reads -= 1
+        if self.reads < 0:
+            raise ConnectionError
+        self.make_checkpoint()
+        return super().read(name, offset)
+
+
+@pytest.mark.parametrize("reads", range(6))
+def test_a_slow_copy_brings_the_newest_checkpoint_or_keeps_the_last(
+    reads: int, tmp_path: Path
+) -> None:
+    host, here = BusyHost(tmp_path / "host"), LocalFiles(tmp_path / "here")
+    host.make_checkpoint()
+    mirror(host, here, ["run"])
+    host.reads = reads
+    with pytest.raises(ConnectionError):
+        mirror(host, here, ["run"])
+    assert check_digest(tmp_path / "here/run/checkpoints/001.pt")
+    host.reads = 100
+    newest = f"run/checkpoints/{host.made:03}.pt"
+    mirror(host, here, ["run"])
+    assert here.names("run") == [newest, f"{newest}.xxh3", "run/log"]
+    assert check_digest(here.folder / newest)
+
+
+@pytest.mark.parametrize(("beginning", "reads"), [(b"a", 1), (b"b", 3)])
+def test_a_copy_goes_on_after_what_has_arrived_if_that_is_right(
+    beginning: bytes, reads: int, tmp_path: Path
+) -> None:
+    host, here = BusyHost(tmp_path / "host"), LocalFiles(tmp_path / "here")
+    host.make_checkpoint()
+    (host.folder / "data").write_bytes(b"a" * 3 * PIECE_BYTES)
+    here.write("data", 0, beginning * 2 * PIECE_BYTES)
+    mirror(host, here, ["data"])
+    assert host.made - 1 == reads
+    assert (here.folder / "data").read_bytes() == b"a" * 3 * PIECE_BYTES
+
+
+@pytest.mark.real
+def test_a_closed_rendezvous_is_named_with_its_remedy(start: Start) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        assert start("a,b", f"--rendezvous=127.0.0.1:{closed.getsockname()[1]}").wait() == 1
+    assert "a, b cannot connect to 127.0.0.1" in LOG.read_text()
+    assert "add --rendezvous" in " ".join(LOG.read_text().split())
+
+
+@pytest.mark.real
+def test_hosts_get_latents_and_no_pictures_and_changed_pictures_are_noticed(start: Start) -> None:
+    for k, picture in enumerate(load_digits().images[:120]):
+        Path(f"photos/{k % 2}").mkdir(parents=True, exist_ok=True)
+        Image.fromarray(np.uint8(15 * picture)).save(f"photos/{k % 2}/{k}.bmp")
+    Path("job.toml").write_text(PHOTOS)
+    assert start("a").wait() == 0, LOG.read_text()
+    assert "sending the labels" in LOG.read_text()
+    assert "sending the data" not in LOG.read_text()
+    assert decent("experts", "run", "job.toml", "--set", "sampling.steps=3").exit_code == 0
+    shutil.copy("photos/0/0.bmp", "photos/1/1.bmp")
+    assert "photos have changed" in " ".join(decent("experts", "run", "job.toml").stderr.split())
 
 
 @pytest.mark.parametrize(("workers", "steps", "factor"), [(1, 3200, 1), (8, 800, 8**0.5)])

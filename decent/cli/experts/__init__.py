@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 ENOUGH_VARIANCE = 0.85
 """share of the data's variance below which a latent space is called too small"""
 
+SETTINGS = options.settings_such_as("expert.steps=500 or partition.experts=4")
+
 
 @click.group(cls=CommandGroup, short_help="Train and use diffusion experts.")
 def experts() -> None:
@@ -35,7 +37,7 @@ def experts() -> None:
 
 @experts.command(short_help="Divide the data among experts.")
 @click.argument("source", metavar="SETTINGS.toml | NAME | FOLDER")
-@options.option_group(options.folder, options.settings, options.any_device, options.as_json)
+@options.option_group(options.folder, SETTINGS, options.any_device, options.as_json)
 def partition(
     source: str, out: Path | None, settings: tuple[str, ...], device: str | None, as_json: bool
 ) -> None:
@@ -281,13 +283,22 @@ def router(folder: Path, from_experts: int | None, device: str, as_json: bool, a
 @click.option(
     "--hosts", metavar="HOST:WORKERS,…", help="Train on these hosts, by ssh. May also be a file."
 )
-@options.option_group(options.settings, options.devices, options.trusted_code)
+@click.option(
+    "--rendezvous",
+    metavar="HOST:PORT",
+    help="Where the hosts meet: an open port of one, or a relay.  [a random port of the first]",
+)
+@click.option(
+    "--device", default="auto", metavar="D[,D…]", help="Devices to train on.  [all GPUs, or cpu]"
+)
+@options.option_group(SETTINGS, options.trusted_code)
 @click.pass_context
 def run(
     ctx: click.Context,
     source: str,
     out: Path | None,
     hosts: str | None,
+    rendezvous: str | None,
     settings: tuple[str, ...],
     device: str,
 ) -> None:
@@ -302,17 +313,18 @@ def run(
     """
     from decent.cli.experts import whole_job
     from decent.experts.folder import manifest
+    from decent.experts.launch.on_hosts import forget_hosts
     from decent.experts.model.records import ROUTER
     from decent.experts.model.settings import read_settings
 
     folder = out or Path("runs", f"experts-{Path(source).stem}")
-    machines = whole_job.check_machines(hosts, device)
+    machines = whole_job.check_machines(hosts, device, rendezvous)
     if os.path.exists(folder / manifest.FILE):  # which raises nothing for a bad path
-        whole_job.check_same_settings(folder, source, settings)
+        whole_job.check_same_job(folder, source, settings)
     else:
         ctx.invoke(partition, source=source, out=folder, settings=settings)
     if machines:
-        whole_job.train_on_hosts(folder, machines, device)
+        whole_job.train_on_hosts(folder, machines, device, rendezvous)
     else:
         ctx.invoke(train, folder=folder, device=device)
         _train_networks(folder, [ROUTER], device=device)
@@ -320,6 +332,8 @@ def run(
     if samples and not samples.exists():
         label = "all" if read_settings(folder).data.conditional else None
         ctx.invoke(sample, folder=folder, out=str(samples), count=100, label=label)
+    if left := forget_hosts(folder):
+        click.echo(f"files of this job, with its data, remain in {', '.join(left)}. Delete them")
     click.echo(f"the ensemble is in {folder}. To draw from it: decent experts sample {folder}")
 
 

@@ -7,9 +7,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from decent.errors import ConfigError
 from decent.experts.folder import manifest
+from decent.experts.folder.partition import digest_of_files
 from decent.experts.launch.live import TrainingsView
 from decent.experts.launch.on_hosts import JobOnHosts
 from decent.experts.model import settings as reading
@@ -17,6 +19,7 @@ from decent.files.text_files import make_printable
 from decent.files.writing import folder_lock
 from decent.inputs.host_list import Host, parse_hosts
 from decent.launcher import hosts as ssh
+from decent.launcher.rendezvous import RendezvousAddress
 from decent.launcher.resume import flatten_settings
 from decent.model.devices import find_devices
 from decent.observe.console import make_console
@@ -25,8 +28,12 @@ COMPLETED = "sampling.shift", "expert.start"
 """Partitioning may store other values for these."""
 
 
-def check_machines(hosts: str | None, device: str) -> list[Host]:
+def check_machines(hosts: str | None, device: str, rendezvous: str | None) -> list[Host]:
     """Return the hosts, if any. Raises ConfigError for what is wrong before anything is done."""
+    if rendezvous and hosts is None:
+        raise ConfigError("--rendezvous is where hosts meet", remedy="add --hosts, or leave it out")
+    if rendezvous:
+        RendezvousAddress.parse(rendezvous)
     if hosts is None:
         find_devices(device)
         return []
@@ -36,19 +43,36 @@ def check_machines(hosts: str | None, device: str) -> list[Host]:
     return found
 
 
-def check_same_settings(folder: Path, source: str, overrides: Sequence[str]) -> None:
-    """Raise ConfigError unless the ensemble in `folder` has the settings that are asked for."""
-    both = reading.read_settings(folder), reading.load(source, overrides)
-    old, new = (dict(flatten_settings(msgspec.to_builtins(each))) for each in both)
-    for key in sorted({*old, *new} - {*COMPLETED}):
-        if old.get(key) != new.get(key):
+def check_same_job(folder: Path, source: str, overrides: Sequence[str]) -> None:
+    """Raise ConfigError unless the ensemble in `folder` has the settings and data asked for.
+
+    It takes over new settings for drawing samples.
+    """
+    stored, asked = reading.read_settings(folder), reading.load(source, overrides)
+    old, new = (dict(flatten_settings(msgspec.to_builtins(each))) for each in (stored, asked))
+    changed = [key for key in sorted({*old, *new} - {*COMPLETED}) if old.get(key) != new.get(key)]
+    for key in changed:
+        if not key.startswith("sampling."):
             raise ConfigError(
                 f"{folder} has an ensemble with {key} = {old.get(key)!r}, not {new.get(key)!r}",
                 remedy="give its own settings to continue it, or another folder with -o",
             )
+    before = manifest.read(folder).files
+    if before and digest_of_files(stored.data.source, folder) not in ("", before):
+        raise ConfigError(
+            f"the data in {stored.data.source} have changed since {folder} was partitioned",
+            remedy="train on them in another folder, with -o. To continue with the old data, "
+            "restore or rename them",
+        )
+    if changed:
+        sampling = replace(asked.sampling, shift=stored.sampling.shift)
+        reading.write(replace(stored, sampling=sampling), folder)
+        (folder / "samples.png").unlink(missing_ok=True)
 
 
-def train_on_hosts(folder: Path, hosts: Sequence[Host], device: str) -> None:
+def train_on_hosts(
+    folder: Path, hosts: Sequence[Host], device: str, rendezvous: str | None
+) -> None:
     console = make_console(stderr=True)
 
     def tell(line: str) -> None:
@@ -56,7 +80,7 @@ def train_on_hosts(folder: Path, hosts: Sequence[Host], device: str) -> None:
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with folder_lock(folder), TrainingsView(console, f"experts of {folder}") as view:
-        JobOnHosts(folder, device, view, tell).run(hosts)
+        JobOnHosts(folder, device, view, tell, rendezvous).run(hosts)
 
 
 def file_of_samples(folder: Path) -> Path | None:

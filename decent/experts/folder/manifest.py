@@ -70,6 +70,8 @@ class ManifestFile(Strict, frozen=True):
     """digest of the latent's tensors"""
     text: str = ""
     """digest of the text encoder; empty if the models get no captions"""
+    files: str = ""
+    """digest of the files that the data were read from, if there are any"""
 
 
 class Manifest(ManifestFile, frozen=True, kw_only=True):

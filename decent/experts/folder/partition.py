@@ -15,6 +15,7 @@ partitioned there again, the results of slow steps are reused.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -53,11 +54,14 @@ from decent.experts.folder.manifest import Indices, Manifest
 from decent.experts.model import pretrained
 from decent.experts.model import settings as reading
 from decent.experts.model.settings import Settings
+from decent.files import digests
 from decent.inputs import finder
 from decent.schedule import stream
 
 FEATURES = "features"
 ROWS = "rows.npy"
+LABELS = "labels.npz"
+"""on a host that has the latents, but not the data"""
 TEXTS = "texts.npy"
 """captions as vectors, in ensembles of earlier releases"""
 ENOUGH = 32
@@ -121,9 +125,16 @@ class Partition:
             if isinstance(self._captions, CaptionEmbeddings):
                 return self._captions.read(indices, draw)
             return torch.from_numpy(self._captions[indices])
-        if not self.settings.data.conditional or self.data.labels is None:
+        if not self.settings.data.conditional or self._labels is None:
             return None
-        return self.data.labels[torch.from_numpy(indices)]
+        return self._labels[torch.from_numpy(indices)]
+
+    @cached_property
+    def _labels(self) -> Tensor | None:
+        if self.manifest.classes and (self.folder / LABELS).exists():
+            with np.load(self.folder / LABELS) as arrays:
+                return torch.from_numpy(arrays["labels"])
+        return self.data.labels
 
     def lazy_labels(self, indices: Indices, draw: bool = True) -> LazyRows | None:
         """Return the conditions of the samples `indices`, read only when they are used; None if the
@@ -268,6 +279,7 @@ def partition(
         text_encoder = texts.load_pretrained_encoder(settings.data.text, device)
     source = settings.data.source
     tell(f"reading {source}")
+    files = digest_of_files(source, folder)
     data = read_data(settings, folder, tell)
     checks.check_data(settings, data)
     if source not in sources.BUILT_IN:
@@ -317,6 +329,7 @@ def partition(
         "names": data.names,
         "encoder": saved.digest,
         "text": text_digest,
+        "files": files,
     }
     return manifest.write(folder, facts, arrays)
 
@@ -330,6 +343,20 @@ def _with_shift_of_model(settings: Settings, tell: Tell) -> Settings:
         tell(f"sampling.shift = {shift:g}, as in the model's scheduler", lasting=True)
     sampling = msgspec.structs.replace(settings.sampling, shift=shift)
     return msgspec.structs.replace(settings, sampling=sampling)
+
+
+def digest_of_files(source: str, ensemble: Path) -> str:
+    """Return a digest of the file or folder `source`; an empty text if it is neither."""
+    path = Path(source).expanduser()
+    if source in sources.BUILT_IN or not os.path.exists(path):
+        return ""
+    files = sorted(visible_files(path)) if path.is_dir() else [path]
+    files = [each for each in files if not each.resolve().is_relative_to(ensemble.resolve())]
+    lines = []
+    for file in files:
+        with suppress(OSError):  # reading the data names such a file
+            lines.append(f"{file.relative_to(path)} {digests.compute_digest(file)}")
+    return digests.digest_of(each.encode(errors="replace") for each in lines).hex()
 
 
 def read_data(settings: Settings, folder: Path, tell: Tell = decoding.ignore_message) -> Data:

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
+import socket
 import subprocess
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
 
@@ -25,8 +27,9 @@ from decent.experts.launch.mirror import LocalFiles
 from decent.experts.model.records import COMMON, is_trained
 from decent.files.records import Status
 from decent.files.run_folder import RunFolder
-from decent.files.writing import read_json
+from decent.files.writing import folder_lock, is_locked, read_json
 from decent.launcher import hosts
+from decent.launcher.servers import accepts_connections
 from decent.model.devices import find_devices
 from decent.transport.versions import OWN
 
@@ -41,20 +44,37 @@ class Agent(LocalFiles):
     def __init__(self) -> None:
         super().__init__(Path(ENSEMBLE))
         self._statuses: dict[str, Status] = {}
+        self._listeners = ExitStack()
 
     def version(self) -> str:
         return str(OWN)
 
     def problem_with_data(self) -> str:
-        """Return why this host cannot read the data that were partitioned, or an empty text."""
+        """Return why this host cannot read a sample as a training does, or an empty text."""
         try:
-            len(open_partition(self.folder).data)
+            divided = open_partition(self.folder)
+            first = divided.manifest.training()[:1]
+            divided.samples(first)
+            divided.varied_latents(first)
         except DecentError as error:
             return str(error)
         return ""
 
-    def has_network(self, name: str) -> bool:
-        return is_trained(self.folder, name)
+    def listen(self, port: int) -> None:
+        """Accept connections at a `port` if that is free, until the next call; none for 0."""
+        self._listeners.close()
+        if port:
+            with suppress(OSError):
+                self._listeners.enter_context(socket.create_server(("", port)))
+
+    def reaches(self, host: str, port: int) -> bool:
+        return accepts_connections((host, port))
+
+    def merged_among(self, out: str) -> list[int]:
+        """Return the workers whose merge in the run `out` is this host's common model."""
+        summary = RunFolder(Path(out)).summary
+        has_model = summary.exists() and is_trained(self.folder, COMMON)
+        return list(read_json(summary)["merged_among"]) if has_model else []
 
     def status(self, name: str) -> Status:
         """Return the status of a training. It is "done" only when its files are complete."""
@@ -120,7 +140,6 @@ class Agent(LocalFiles):
 
 
 def serve(job: str) -> None:
-    print(hosts.BEGINNING, flush=True)
     calls = Connection(os.dup(0), writable=False)
     answers = Connection(os.dup(1), readable=False)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
@@ -128,8 +147,12 @@ def serve(job: str) -> None:
     home = Path.home() / HOME / job
     home.mkdir(0o700, parents=True, exist_ok=True)
     os.chdir(home)
+    if is_locked(home):  # by an agent whose connection has broken without a word
+        with suppress(OSError, ValueError):
+            os.kill(int(Path("pid").read_text()), signal.SIGKILL)
     agent = Agent()
-    with suppress(EOFError, BrokenPipeError):
+    with folder_lock(home, wait=True), suppress(EOFError, BrokenPipeError):
+        Path("pid").write_text(str(os.getpid()))
         while True:
             method, arguments = msgspec.msgpack.decode(calls.recv_bytes())
             try:

@@ -1,67 +1,73 @@
-"""Copies the files of an ensemble's folder that another machine lacks, in either direction."""
+"""Copies the files of an ensemble's folder that another machine lacks, in either direction.
+
+A training deletes its older checkpoints meanwhile, so the source holds its files open.
+"""
 
 from __future__ import annotations
 
-import hashlib
+import os
 import shutil
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass
-from functools import lru_cache
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
+from typing import Any, BinaryIO
 
 from decent.errors import RuntimeFault
+from decent.files import arrivals, digests
 
-PIECE_BYTES = 4 << 20
+PIECE_BYTES = 1 << 20
 UNFINISHED = ".arriving"
+CHECKPOINTS = "checkpoints"
 
-
-class Files(Protocol):
-    """A folder on any machine. Names are relative to it."""
-
-    def digests(self, below: str) -> dict[str, str]: ...
-
-    def read(self, name: str, offset: int) -> bytes | None: ...
-
-    def write(self, name: str, offset: int, data: bytes) -> None: ...
-
-    def remove(self, name: str) -> None: ...
+Files = Any
+"""`LocalFiles`, or a host that has its methods"""
 
 
 @dataclass
 class LocalFiles:
-    """The files in a `folder` of this machine. A training may replace them at any time."""
+    """The files in a `folder` of this machine, by names that are relative to it."""
 
     folder: Path
+    _held: dict[str, BinaryIO] = field(default_factory=dict)
 
-    def digests(self, below: str) -> dict[str, str]:
-        """Return the digest of the file `below`, or of each file in that folder."""
+    def names(self, below: str) -> list[str]:
+        """Return the file `below`, or the files in that folder."""
         top = self._path(below)
-        found = {}
-        for file in (top, *sorted(top.rglob("*"))):
-            with suppress(FileNotFoundError):
-                if file.is_file() and file.suffix != UNFINISHED:
-                    status = file.stat()
-                    digest = _digest(file, status.st_mtime_ns, status.st_size)
-                    found[file.relative_to(self.folder).as_posix()] = digest
-        return found
+        files = filter(Path.is_file, [top, *sorted(top.rglob("*"))])
+        return [each.relative_to(self.folder).as_posix() for each in files]
 
-    def read(self, name: str, offset: int) -> bytes | None:
-        """Return a piece of a file, or None if the file is gone."""
-        with suppress(FileNotFoundError), self._path(name).open("rb") as file:
-            file.seek(offset)
-            return file.read(PIECE_BYTES)
-        return None
+    # the source
+
+    def hold(self, names: list[str]) -> dict[str, int]:
+        """Open those files that are still there until `release`, and return their sizes."""
+        sizes = {}
+        for name in names:
+            with suppress(FileNotFoundError):
+                self._held[name] = self._path(name).open("rb")
+                sizes[name] = os.fstat(self._held[name].fileno()).st_size
+        return sizes
+
+    def digest(self, name: str, count: int) -> bytes:
+        return arrivals.digest_of_first(self._held[name], count)
+
+    def read(self, name: str, offset: int) -> bytes:
+        return os.pread(self._held[name].fileno(), PIECE_BYTES, offset)
+
+    def release(self, names: list[str]) -> None:
+        for name in names:
+            self._held.pop(name).close()
+
+    # the target
+
+    def known_part(self, name: str, size: int) -> tuple[int, bytes]:
+        return arrivals.known_part(self._path(name), size)
 
     def write(self, name: str, offset: int, data: bytes) -> None:
-        """Add a piece to a file, which appears with its first short piece."""
-        unfinished = self._path(name + UNFINISHED)
-        unfinished.parent.mkdir(parents=True, exist_ok=True)
-        with unfinished.open("ab" if offset else "wb") as file:
-            file.write(data)
-        if len(data) < PIECE_BYTES:
-            unfinished.replace(self._path(name))
+        arrivals.write_at(self._path(name + UNFINISHED), offset, [data])
+
+    def complete(self, name: str, digest: bytes) -> None:
+        arrivals.complete(self._path(name + UNFINISHED), digest, self._path(name))
 
     def remove(self, name: str) -> None:
         shutil.rmtree(self._path(name), ignore_errors=True)
@@ -73,29 +79,40 @@ class LocalFiles:
         return self.folder / name
 
 
-@lru_cache(maxsize=4096)
-def _digest(file: Path, modified_ns: int, size: int) -> str:
-    with file.open("rb") as stream:
-        return hashlib.file_digest(stream, "sha256").hexdigest()
+def newest_checkpoint(names: Iterable[str]) -> list[str]:
+    """Return the files of the newest whole checkpoint among those of a training."""
+    found = [k for k in names if k.endswith(digests.SUFFIX) and Path(k).parent.name == CHECKPOINTS]
+    return [max(found).removesuffix(digests.SUFFIX), max(found)] if found else []
 
 
-def mirror(source: Files, target: Files, names: Iterable[str]) -> None:
-    """Make these files and folders of `target` as they are in `source`."""
-    for below in names:
-        theirs = source.digests(below)
-        ours = target.digests(below)
-        lacking = [k for k in theirs if ours.get(k) != theirs[k] and Path(k).is_relative_to(below)]
-        copied = [_copy(source, target, name) for name in lacking]
-        if all(copied):  # otherwise an old checkpoint may be the only whole one
-            for name in ours.keys() - theirs.keys():
+def mirror(source: Files, target: Files, paths: Iterable[str]) -> None:
+    """Make these files and folders of `target` as they are in `source`, but for old checkpoints."""
+    for below in paths:
+        names = [k for k in source.names(below) if Path(k).is_relative_to(below)]
+        wanted = [k for k in names if Path(k).parent.name != CHECKPOINTS]
+        wanted = [k for k in wanted if not k.endswith(UNFINISHED)] + newest_checkpoint(names)
+        for name in target.names(below):
+            if name.endswith(UNFINISHED) and name.removesuffix(UNFINISHED) not in wanted:
+                target.remove(name)
+        sizes = source.hold(wanted)
+        try:
+            for name in filter(sizes.__contains__, wanted):
+                _copy(source, target, name, sizes[name])
+        finally:
+            source.release([*sizes])
+        if len(sizes) == len(wanted):  # otherwise an old checkpoint may be the only whole one
+            for name in {*target.names(below)} - {*wanted}:
                 target.remove(name)
 
 
-def _copy(source: Files, target: Files, name: str) -> bool:
-    offset = 0
-    while (data := source.read(name, offset)) is not None:
-        target.write(name, offset, data)
-        if len(data) < PIECE_BYTES:
-            return True
-        offset += len(data)
-    return False
+def _copy(source: Files, target: Files, name: str, size: int) -> None:
+    """Copy the first `size` bytes of a file that is held; a log may have grown since."""
+    digest = source.digest(name, size)
+    if [*target.known_part(name, size + 1)] == [size, digest]:
+        return
+    start, known = target.known_part(name + UNFINISHED, size)
+    if start and source.digest(name, start) != known:
+        start = 0
+    for offset in range(start, size, PIECE_BYTES) or [size]:
+        target.write(name, offset, source.read(name, offset)[: size - offset])
+    target.complete(name, digest)

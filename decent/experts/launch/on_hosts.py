@@ -22,10 +22,10 @@ import numpy as np
 
 from decent.errors import RuntimeFault
 from decent.experts.data import decoding
-from decent.experts.folder.partition import open_partition
-from decent.experts.launch.agent import ENSEMBLE, POLL_S
+from decent.experts.folder.partition import FEATURES, LABELS, open_partition
+from decent.experts.launch.agent import ENSEMBLE, HOME, POLL_S
 from decent.experts.launch.common_run import common_run
-from decent.experts.launch.mirror import LocalFiles, mirror
+from decent.experts.launch.mirror import LocalFiles, mirror, newest_checkpoint
 from decent.experts.launch.parallel import needs_training, run_folder
 from decent.experts.launch.remote_host import HostLost, RemoteHost
 from decent.experts.model.records import COMMON, ROUTER, SINGLE_MODELS, expert_name
@@ -35,10 +35,18 @@ from decent.files.writing import replacing_atomically, write_atomic
 from decent.inputs import toml
 from decent.inputs.host_list import Host
 from decent.launcher import hosts as ssh
+from decent.launcher.rendezvous import RendezvousAddress
 from decent.transport.versions import OWN
 
 WORK = "training/hosts"
 """has the job's name, and the data for hosts that lack them, until the job is done"""
+NOT_FOR_TRAINING = "training", "previews", "samples.png", FEATURES, decoding.FILE
+USED = f"{WORK}/used"
+"""has a file for each host that has files of the job, with the name of their folder"""
+BLOCKED = (
+    "{hosts} cannot connect to {address}, where the hosts meet for the common model. Open that "
+    "port, or add --rendezvous HOST:PORT with an open port of one host, or with a `decent relay`"
+)
 
 
 class JobOnHosts:
@@ -50,13 +58,14 @@ class JobOnHosts:
         device: str,
         on_status: Callable[[list[Status]], object],
         tell: Callable[[str], None],
+        rendezvous: str | None = None,
     ) -> None:
+        self._rendezvous = rendezvous
         self._folder = folder
         self._device = device
         self._on_status = on_status
         self._tell = tell
         self._divided = open_partition(folder)
-        self._here = LocalFiles(folder)
         self._living: list[RemoteHost] = []
         self._lock = threading.Lock()
         settings = self._divided.settings
@@ -66,6 +75,10 @@ class JobOnHosts:
             for name in ([COMMON] if settings.common_steps else []) + self._networks
             if needs_training(folder, name)
         }
+
+    @property
+    def _here(self) -> LocalFiles:
+        return LocalFiles(self._folder)  # a new one for each copy, which holds its files
 
     def run(self, hosts: Sequence[Host]) -> None:
         """Raises RuntimeFault if a training fails, or if no host is left."""
@@ -79,15 +92,14 @@ class JobOnHosts:
         self._living = [*started]
         try:
             self._at_each(self._living, self._prepare)
-            self._fetch_common()  # the command may have been interrupted just after the merge
             while self._lacks(COMMON) and sum(each.workers for each in self._living) > 1:
                 self._gossip()
             self._train_apart([COMMON])
             self._train_apart(self._networks)
             for host in [*self._living]:
                 with self._surviving_loss(host):
-                    host.call("clean_up")
-            self._here.remove(WORK)
+                    host.clean_up()
+                    self._here.remove(f"{USED}/{host.name}")
         finally:
             self._living = []
             for each in started:
@@ -139,28 +151,34 @@ class JobOnHosts:
 
     def _prepare(self, host: RemoteHost, _: int) -> None:
         host.wait_for_agent()
-        if (version := host.call("version")) != str(OWN):
+        if (version := host.version()) != str(OWN):
             raise HostLost(f"it has {version}, and this machine {OWN}")
-        results = {*self._networks, *SINGLE_MODELS, "training", "previews"}
+        (self._folder / USED).mkdir(exist_ok=True)
+        (self._folder / USED / host.name).write_text(f"~/{HOME}/{host.job}")
+        unneeded = {*self._networks, *SINGLE_MODELS, *NOT_FOR_TRAINING}
         self._tell(f"{host.name}: sending the partition")
-        mirror(self._here, host, sorted({each.name for each in self._folder.iterdir()} - results))
-        if host.call("problem_with_data") and not (self._folder / decoding.FILE).exists():
-            self._tell(f"{host.name}: sending the data, which it lacks")
-            self._pack_data()
-            mirror(LocalFiles(self._folder / WORK), host, [decoding.FILE])
-        if problem := host.call("problem_with_data"):
+        mirror(self._here, host, sorted({each.name for each in self._folder.iterdir()} - unneeded))
+        for name in LABELS, decoding.FILE:  # if latents are stored, no host needs the pictures
+            if host.problem_with_data():
+                self._tell(f"{host.name}: sending the {'labels' if name == LABELS else 'data'}")
+                mirror(LocalFiles(self._folder_with(name)), host, [name])
+        if problem := host.problem_with_data():
             raise HostLost(problem)
 
-    def _pack_data(self) -> None:
-        """Write the data as the file that a partition reads in the place of its source."""
-        archive = self._folder / WORK / decoding.FILE
+    def _folder_with(self, name: str) -> Path:
+        """Return a folder with the labels or all data, as a partition reads them from its own."""
+        if (self._folder / name).exists():
+            return self._folder
+        path = self._folder / WORK / name
         with self._lock:
-            if archive.exists():
-                return
-            data = self._divided.data
-            arrays: dict[str, Any] = {"x": data.x, "labels": data.labels, "texts": data.texts}
-            with replacing_atomically(archive) as temporary, temporary.open("wb") as file:
-                np.savez(file, **{key: each for key, each in arrays.items() if each is not None})
+            if not path.exists():
+                data = self._divided.data
+                arrays: dict[str, Any] = {"labels": data.labels}
+                if name != LABELS:
+                    arrays |= {"x": data.x, "texts": data.texts}
+                with replacing_atomically(path) as temporary, temporary.open("wb") as file:
+                    np.savez(file, **{k: each for k, each in arrays.items() if each is not None})
+        return path.parent
 
     # the common model
 
@@ -173,28 +191,56 @@ class JobOnHosts:
         places = [(each.name, each.workers) for each in hosts]
         identity = repr([places, self._divided.settings.to_toml()]).encode()
         out = f"common-{hashlib.sha256(identity).hexdigest()[:8]}"
-        rendezvous = ssh.new_rendezvous(hosts[0].name)
-        token = secrets.token_urlsafe(24)
-        problems = []
+        if self._fetch_common(out, workers):  # the command was interrupted just after the merge
+            return
+        address = RendezvousAddress.parse(self._rendezvous or ssh.new_rendezvous(hosts[0].name))
+        self._check_reached(address)
+        if self._living != hosts:
+            return
+        rendezvous = str(address._replace(name=f"{self._name_job()}-{out}"))
+        token = ssh.token_for(self._rendezvous)
 
         def work(host: RemoteHost, position: int) -> None:
             first = sum(each.workers for each in hosts[:position])
             options = ["--place", f"{first}-{first + host.workers - 1}", "--rendezvous", rendezvous]
-            host.call("gossip", out, toml.dumps(tables), options, token)
+            host.remove(COMMON)
+            host.gossip(out, toml.dumps(tables), options, token)
             if problem := self._follow(host, COMMON, lambda: None):
-                problems.append(f"{host.name}: {problem}")
+                self._tell(f"{host.name}, common model: {problem}")
 
         self._tell(f"{workers} workers train the common model by gossip")
         self._at_each(hosts, work)
-        self._fetch_common()
-        if self._lacks(COMMON) and self._living == hosts:
-            raise RuntimeFault("\n".join(["the common model was not trained", *problems]))
+        if not self._fetch_common(out, workers) and self._living == hosts:
+            raise RuntimeFault(
+                f"no common model was merged from most of the {workers} workers. Mend the errors "
+                "above, and repeat the command"
+            )
 
-    def _fetch_common(self) -> None:
+    def _check_reached(self, address: RendezvousAddress) -> None:
+        """Raise RuntimeFault unless all hosts can connect to the rendezvous."""
+        blocked = []
+
+        def connect(host: RemoteHost, _: int) -> None:
+            if not host.reaches(address.host, address.port):
+                blocked.append(host.name)
+
+        hosts = [*self._living]
+        self._at_each(self._living, lambda host, _: host.listen(address.port))
+        self._at_each(self._living, connect)
+        self._at_each(self._living, lambda host, _: host.listen(0))
+        if blocked and self._living == hosts:
+            names = ", ".join(sorted(blocked))
+            raise RuntimeFault(BLOCKED.format(hosts=names, address=address.host_and_port))
+
+    def _fetch_common(self, out: str, workers: int) -> bool:
+        """Take the common model of the run `out`, if most of its `workers` were merged into it."""
         for host in [*self._living]:
             with self._surviving_loss(host):
-                if self._lacks(COMMON) and host.call("has_network", COMMON):
+                if 2 * (merged := len(host.merged_among(out))) > workers:
                     self._fetch(host, COMMON)
+                    self._tell(f"the common model is merged from {merged} of {workers} workers")
+                    return True
+        return False
 
     # networks that are trained alone
 
@@ -234,14 +280,16 @@ class JobOnHosts:
         checkpoints = f"training/{name}/workers/0/checkpoints"
 
         def copy_checkpoint() -> None:
-            if host.digests(checkpoints).items() - self._here.digests(checkpoints).items():
+            if newest_checkpoint(host.names(checkpoints)) > newest_checkpoint(
+                self._here.names(checkpoints)
+            ):
                 mirror(host, self._here, unfinished)
 
-        verb = "continues" if self._here.digests(checkpoints) else "trains"
+        verb = "continues" if newest_checkpoint(self._here.names(checkpoints)) else "trains"
         self._tell(f"{host.name} {verb} {name}")
         host.remove(name)
         mirror(self._here, host, unfinished)
-        host.call("train", name, self._device, slot)
+        host.train(name, self._device, slot)
         if problem := self._follow(host, name, copy_checkpoint):
             self._statuses[name] |= {"what": f"{host.name}: {problem}", "state": "failed"}
         else:
@@ -249,7 +297,7 @@ class JobOnHosts:
 
     def _follow(self, host: RemoteHost, name: str, meanwhile: Callable[[], None]) -> str:
         """Wait for the end of a training. Return why it has failed, or an empty text."""
-        while (status := host.call("status", name))["state"] == "training":
+        while (status := host.status(name))["state"] == "training":
             self._statuses[name] |= status
             meanwhile()
             time.sleep(POLL_S)
@@ -261,3 +309,10 @@ class JobOnHosts:
         self._here.remove(f"training/{name}")
         self._here.remove(f"training/{name}.json")
         self._statuses[name] |= {"state": "done", "step": self._statuses[name]["steps"] or 0}
+
+
+def forget_hosts(folder: Path) -> list[str]:
+    """Remove what a finished job has kept for its hosts. Return where files of it remain."""
+    left = [f"{each.name}:{each.read_text()}" for each in sorted((folder / USED).glob("*"))]
+    LocalFiles(folder).remove(WORK)
+    return left

@@ -6,15 +6,16 @@ import os
 import subprocess
 import sys
 import threading
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from multiprocessing.connection import Connection
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 
 from decent.errors import RuntimeFault
 from decent.inputs.host_list import Host
-from decent.inputs.trust import TRUSTED
 from decent.launcher import hosts
 
 END_S = 5.0
@@ -25,16 +26,15 @@ class HostLost(RuntimeFault):
 
 
 class RemoteHost:
-    """Starts the agent for `job`, and calls it from any thread. Its methods raise HostLost."""
+    """Starts the agent for `job`, and has its methods, for any thread. They raise HostLost."""
 
     def __init__(self, host: Host, job: str) -> None:
         self.name, self.workers = host
-        variables = [f"{key}={os.environ.get(key, '')}" for key in ("PYTHONPATH", TRUSTED)]
-        command = ["env", *variables, sys.executable, "-m", f"{__package__}.agent", job]
+        self.job = job
         their_input, calls = os.pipe()
         answers, their_output = os.pipe()
         self._process = subprocess.Popen(
-            hosts.ssh_command(host.name, command),
+            hosts.ssh_command(host.name, [f"{__package__}.agent", job]),
             stdin=their_input,
             stdout=their_output,
             start_new_session=True,
@@ -51,7 +51,7 @@ class RemoteHost:
             if not any(line.strip().endswith(hosts.BEGINNING.encode()) for line in lines):
                 raise HostLost(f"ssh cannot start decent there with {sys.executable}")
 
-    def call(self, method: str, *arguments: object) -> Any:
+    def _call(self, method: str, *arguments: object) -> Any:
         """Return the result of a method of `Agent`."""
         try:
             with self._lock:
@@ -63,17 +63,8 @@ class RemoteHost:
             raise HostLost(error)
         return result
 
-    def digests(self, below: str) -> dict[str, str]:
-        return dict(self.call("digests", below))
-
-    def read(self, name: str, offset: int) -> bytes | None:
-        return cast(bytes | None, self.call("read", name, offset))
-
-    def write(self, name: str, offset: int, data: bytes) -> None:
-        self.call("write", name, offset, data)
-
-    def remove(self, name: str) -> None:
-        self.call("remove", name)
+    def __getattr__(self, method: str) -> Callable[..., Any]:
+        return partial(self._call, method)
 
     def close(self) -> None:
         """End ssh, and so the agent and its trainings."""

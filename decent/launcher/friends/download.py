@@ -10,13 +10,13 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
-from itertools import chain, cycle, islice
+from itertools import cycle, islice
 from pathlib import Path
 
 import msgspec
 
 from decent.errors import ConfigError, DamagedFile, RuntimeFault
-from decent.files.digests import digest_of
+from decent.files import arrivals
 from decent.files.writing import write_atomic
 from decent.launcher.friends import data
 from decent.launcher.friends.data import DataFile, SentPath, format_size
@@ -26,12 +26,10 @@ from decent.launcher.friends.upload import (
     DIGEST_BYTES,
     SILENT_S,
     FileRequest,
-    read_in_pieces,
     relay_name,
 )
 from decent.launcher.servers import Place
 from decent.runtime.shared.waiting import format_duration
-from decent.system.files import replace
 from decent.transport import bulk, relay
 
 BATCH = 4000
@@ -183,7 +181,7 @@ class DataDownload:
                 (index, file, self._file_to_resume_from(file))
                 for index, file in self._next_batch_of_files()
             ]
-            session.ask([_file_request(index, file, beginning) for index, file, beginning in batch])
+            session.ask([FileRequest(k, *arrivals.known_part(had, f.size)) for k, f, had in batch])
             for _, file, beginning in batch:
                 self._receive_file(session, file, beginning)
                 self._left.popleft()
@@ -223,25 +221,19 @@ class DataDownload:
         self._incomplete.mkdir(parents=True, exist_ok=True)
         if start and beginning is not None and beginning != incomplete:
             shutil.copyfile(beginning, incomplete)
-        with incomplete.open("r+b" if start else "w+b") as out:
 
-            def write_and_yield_chunks() -> Iterator[memoryview]:
-                out.seek(start)
-                for piece in session.pieces(file.size - start):
-                    out.write(piece)
-                    self.received += len(piece)
-                    self._show_progress(out.tell())
-                    yield piece
+        def pieces() -> Iterator[memoryview]:
+            done = start
+            for piece in session.pieces(file.size - start):
+                yield piece
+                done += len(piece)
+                self.received += len(piece)
+                self._show_progress(done)
 
-            digest = digest_of(chain(read_in_pieces(out, start), write_and_yield_chunks()))
-            out.truncate(file.size)
-        if digest != b"".join(session.pieces(DIGEST_BYTES)):
-            incomplete.unlink()
-            raise RuntimeFault(f"{file.name!r} has arrived damaged. Repeat this command")
-        path = data.received_file_path(self._folder, file.name)
-        path.parent.mkdir(parents=True, exist_ok=True)
+        arrivals.write_at(incomplete, start, pieces())
         os.utime(incomplete, (file.changed_s, file.changed_s))
-        replace(incomplete, path)
+        digest = b"".join(session.pieces(DIGEST_BYTES))
+        arrivals.complete(incomplete, digest, data.received_file_path(self._folder, file.name))
 
     def _show_progress(self, of_present_file: int) -> None:
         now_s = time.perf_counter()
@@ -254,14 +246,6 @@ class DataDownload:
             rate = self.received / (now_s - self._began_s)
             text += f", {format_size(rate)}/s, {format_duration((self.size - done) / rate)} left"
         self._tell(text)
-
-
-def _file_request(index: int, file: DataFile, beginning: Path | None) -> FileRequest:
-    if beginning is None:
-        return FileRequest(index)
-    known = min(file.size, beginning.stat().st_size)
-    with beginning.open("rb") as opened:
-        return FileRequest(index, known, digest_of(read_in_pieces(opened, known)))
 
 
 class _ConnectionLost(Exception):

@@ -15,14 +15,12 @@ from __future__ import annotations
 import os
 import socket
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
-from itertools import chain
-from typing import BinaryIO
 
 import msgspec
 
-from decent.files.digests import PIECE, digest_of
+from decent.files.arrivals import digest_of_first, read_in_pieces
 from decent.launcher.friends.data import OutgoingFiles, Size
 from decent.launcher.friends.invitation import InvitationCode
 from decent.launcher.servers import Place
@@ -49,16 +47,6 @@ class FileRequest(msgspec.Struct, frozen=True, array_like=True):
 def relay_name(code: InvitationCode) -> str:
     """Return the name under which the run's data server registers at relays, as worker 0."""
     return f"data-{code.run}"
-
-
-def read_in_pieces(file: BinaryIO, count: int) -> Iterator[bytes]:
-    """Yield the next `count` bytes of a file. Raises OSError if it is shorter."""
-    while count:
-        piece = file.read(min(count, PIECE))
-        if not piece:
-            raise OSError(f"{file.name} was truncated while it was being read")
-        count -= len(piece)
-        yield piece
 
 
 class DataFileServer:
@@ -115,14 +103,10 @@ class DataFileServer:
             return
         with open(source, "rb") as file:
             start = min(wanted.known, size)
-            if digest_of(read_in_pieces(file, start)) != wanted.digest:
+            if digest_of_first(file, start) != wanted.digest:
                 start = 0
             writer.write(start.to_bytes(8))
-
-            def send_and_yield_chunks() -> Iterator[bytes]:
-                for piece in read_in_pieces(file, size - start):
-                    writer.write(piece)
-                    yield piece
-
-            file.seek(0)
-            writer.write(digest_of(chain(read_in_pieces(file, start), send_and_yield_chunks())))
+            file.seek(start)
+            for piece in read_in_pieces(file, size - start):
+                writer.write(piece)
+            writer.write(digest_of_first(file, size))
