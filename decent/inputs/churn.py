@@ -1,22 +1,38 @@
 """Read a trace of machines that join a run and are lost.
 
 Each line has the milliseconds since the start, `add` or `remove`, and a machine's name. That is the
-format of the traces of spot machines in Bamboo (Thorpe et al., NSDI 2023).
+format of the traces of spot machines in Bamboo (Thorpe et al., NSDI 2023). A header may give
+another unit, another order, and further columns.
 """
 
 from __future__ import annotations
 
+import heapq
 import math
 import re
-from collections.abc import Iterable, Iterator
-from itertools import count
+import warnings
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from decent.errors import ConfigError
-from decent.files import text_files
+from decent.errors import ConfigError, InputWarning
+from decent.files import limits, text_files
+from decent.inputs.tables.delimited import DECLARATION, UNNAMED
+from decent.inputs.tables.lines import numbered_lines
+from decent.inputs.tables.notes import BadLine, Notes
+from decent.inputs.tables.records import QUOTED, Record, Splitter
+from decent.inputs.tables.units import UNITS_MS, unit_in, words_in
+from decent.inputs.tables.values import column_name
 
+MAX_BYTES = 16 * limits.MIB
+MOST_MACHINES = 65_535
 FORMAT = "write milliseconds, add or remove, and a name on each line, such as 60000,add,node7"
+EVENTS = "add", "remove"
+TIMES = {"time", "timestamp", "t", "at", "when", "date", "elapsed"}
+NAMES = {"name", "machine", "node", "host", "hostname", "worker", "instance"}
+THOUSANDS = re.compile(r"[1-9]\d{0,2}[.,]\d{3}")
 
 
 class Change(NamedTuple):
@@ -27,12 +43,15 @@ class Change(NamedTuple):
     worker: int
 
 
-class Churn(NamedTuple):
+@dataclass(frozen=True)
+class Churn:
     """A run that begins with the `first` of its `workers`, and goes through these `changes`."""
 
     first: int
     workers: int
     changes: tuple[Change, ...]
+    names: tuple[str, ...] = field(default=(), compare=False)
+    """of the first machines, and then that of each change"""
 
     @property
     def absent_at_start(self) -> range:
@@ -40,59 +59,145 @@ class Churn(NamedTuple):
 
 
 class Row(NamedTuple):
-    """A line of a trace; `where` names it in errors."""
-
     at_ms: float
     joins: bool
     name: str
-    where: str
+    line: int
 
 
 def read_churn(path: Path) -> Churn:
     """Return the trace in a file. Raises ConfigError if it is invalid, or no run survives it."""
-    with ConfigError.about(path, "a trace"):
-        text = text_files.read(path)
-    rows = sorted(_rows(text.splitlines(), path), key=lambda row: row.at_ms)
-    if not rows:
-        raise ConfigError(f"{path} has no machine", remedy=FORMAT)
+    with limits.naming(path), ConfigError.about(path, "a trace"):
+        text = text_files.read(path, MAX_BYTES)
+    notes = Notes()
+    try:
+        churn = _number_machines(sorted(_rows(text, notes), key=lambda row: row.at_ms))
+    except BadLine as error:
+        raise ConfigError(f"{path}, {error}", remedy=error.remedy) from None
+    if churn is None:
+        raise ConfigError(f"{path} has no machine that is added or removed", remedy=FORMAT)
+    if notes.counts:
+        warnings.warn(f"{path} has {notes.describe()}", InputWarning, stacklevel=1)
+    return churn
+
+
+def _number_machines(rows: list[Row]) -> Churn | None:
+    """Give each machine the lowest number that is free when it joins."""
     numbers: dict[str, int] = {}
+    freed: list[int] = []
     changes = []
-    for at_ms, joins, name, where in rows:
+    for at_ms, joins, name, line in rows:
         if joins == (name in numbers):
-            problem = "is added, but is there already" if joins else "is removed, but is not there"
-            raise ConfigError(f"{where}: {name!r} {problem}", remedy="check the lines before it")
+            problem = "adds {!r} again" if joins else "removes {!r}, which is not there"
+            raise BadLine(line, problem.format(name), "check the lines before it")
         if joins:
-            taken = {*numbers.values()}
-            numbers[name] = next(number for number in count() if number not in taken)
-        worker = numbers[name] if joins else numbers.pop(name)
+            worker = numbers[name] = heapq.heappop(freed) if freed else len(numbers)
+        else:
+            worker = numbers.pop(name)
+            heapq.heappush(freed, worker)
         changes.append(Change((at_ms - rows[0].at_ms) / 1000, joins, worker))
-        if not numbers:
-            message = f"{where}: the last machine is removed, and the model would be lost with it"
-            raise ConfigError(message, remedy="end the trace before this line")
+        if not 0 < len(numbers) <= MOST_MACHINES:
+            problem = f"has more than {MOST_MACHINES:,} machines at once"
+            if not numbers:
+                problem = "removes the last machine, and the model would be lost with it"
+            raise BadLine(line, problem, "end the trace before this line")
+    if not changes:
+        return None
     later = (k for k, each in enumerate(changes) if each.at_s or not each.joins)
     first = next(later, len(changes))
-    return Churn(first, 1 + max(each.worker for each in changes), tuple(changes[first:]))
+    names = tuple(row.name for row in rows)
+    return Churn(first, len(numbers) + len(freed), tuple(changes[first:]), names)
 
 
-def _rows(lines: Iterable[str], path: Path) -> Iterator[Row]:
-    may_be_header = True
-    for number, line in enumerate(lines, 1):
-        separator = "[,;\t]" if re.search("[,;\t]", line) else " +"
-        cells = [cell.strip(" \"'") for cell in re.split(separator, line.strip())]
-        if not any(cells) or cells[0].startswith("#"):
+def _rows(text: str, notes: Notes) -> Iterator[Row]:
+    records = [*_records(text, notes)]
+    start = next((k for k, each in enumerate(records) if _find_event(each.cells) >= 0), None)
+    if start is None:
+        return
+    for title in records[: max(0, start - 1)]:
+        notes.add("lines above the header, which were ignored", title.line)
+    header = records[start - 1].cells if start else []
+    if header and header[0] and _as_number(header[0]) >= 0 and header != ["0", "1", "2"]:
+        start -= 1  # a row with an unknown event, and not pandas' default header
+        header = []
+    sample = next(each.cells for each in records[start:] if _find_event(each.cells) >= 0)
+    width = max(3, len(header), len(sample))
+    if len(sample) == len(header) + 1 and sample[-1]:  # R has no cell above its index
+        header = ["", *header]
+    titles = _padded(header, width)
+    sample = _padded(sample, width)
+    time, event, name = _find_columns(titles, sample, notes)
+    unit = unit_in(titles[time])
+    if unit is None and titles[time].isalpha() and _as_number(sample[time]) >= 0:
+        notes.add("times without a unit, read as milliseconds. For seconds, call them time_s")
+    for line, cells, written in records[start:]:
+        if cells == header:
             continue
-        where = f"{path}, line {number}"
-        at_ms = _number(cells[0])
-        has_event = len(cells) == 3 and cells[1].lower() in ("add", "remove")
-        if has_event and cells[2] and 0 <= at_ms < math.inf:
-            yield Row(at_ms, cells[1].lower() == "add", cells[2], where)
-        elif has_event or not (may_be_header and math.isnan(at_ms)):
-            raise ConfigError(f"{where}: cannot read {line[:60]!r}", remedy=FORMAT)
-        may_be_header = False
+        cells = _padded(cells, width)
+        if THOUSANDS.fullmatch(cells[time]) and (unit is None or "," in cells[time]):
+            notes.add("times such as 30.000, read as 30 and not as 30000", line)
+        at_ms = _as_ms(cells[time], unit)
+        is_event = cells[event].lower() in EVENTS and cells[name] and not any(cells[width:])
+        if not (is_event and 0 <= at_ms < math.inf):
+            raise BadLine(line, f"is no event: {written[:60]!r}", FORMAT)
+        yield Row(at_ms, cells[event].lower() == "add", cells[name], line)
 
 
-def _number(text: str) -> float:
+def _records(text: str, notes: Notes) -> Iterator[Record]:
+    """Yield the lines that are no comments. Each may have its own delimiter, or spaces."""
+    for number, line in numbered_lines(text.split("\n"), notes):
+        bare = QUOTED.sub("x", line)
+        delimiter = next((each for each in ";\t,|" if each in bare), "")
+        cells = line.split()
+        if delimiter:
+            cells = Splitter(delimiter, notes, is_spaced=True).split(number, line, iter(())).cells
+        cells = [cell.strip(" \"'") for cell in cells]
+        if any(cells) and not (cells[0].startswith("#") or DECLARATION.match(line)):
+            yield Record(number, cells, line)
+
+
+def _padded(cells: list[str], width: int) -> list[str]:
+    return cells + [""] * (width - len(cells))
+
+
+def _find_event(cells: list[str]) -> int:
+    return next((k for k, cell in enumerate(cells) if cell.lower() in EVENTS), -1)
+
+
+def _find_columns(titles: list[str], sample: list[str], notes: Notes) -> tuple[int, int, int]:
+    """Return the columns of time, event and name: by their titles, or else next to the event."""
+    event = _find_event(sample)
+    others = [*range(event - 1, -1, -1), *range(event + 1, len(sample))]
+
+    def has_title(k: int, known: set[str]) -> bool:
+        return not known.isdisjoint(words_in(titles[k]))
+
+    def is_time(k: int) -> tuple[bool, bool]:
+        return has_title(k, TIMES | {*UNITS_MS}), _as_ms(sample[k], None) >= 0
+
+    time = max(others, key=is_time)
+    others.remove(time)
+    name = max(others, key=lambda k: (has_title(k, NAMES), bool(sample[k]), k > event))
+    for k in others:
+        is_index = k == 0 and UNNAMED.fullmatch(column_name(titles[k]))
+        if k != name and sample[k] and not is_index:
+            notes.add(f"the column {titles[k] or k + 1!r}, which was ignored")
+    return time, event, name
+
+
+def _as_number(cell: str) -> float:
     try:
-        return float(text)
+        return float(cell.replace(",", "."))
     except ValueError:
         return math.nan
+
+
+def _as_ms(cell: str, unit: str | None) -> float:
+    """Return a number or a date in milliseconds; NaN for anything else."""
+    if not math.isnan(number := _as_number(cell)):
+        return number * UNITS_MS[unit or "ms"]
+    try:
+        moment = datetime.fromisoformat(cell)
+    except ValueError:
+        return math.nan
+    return 1000 * moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()

@@ -15,13 +15,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from decent.errors import ConfigError, InputWarning
-from decent.files import text_files
+from decent.files import limits, text_files
 from decent.inputs.tables.delimited import DECLARATION, Table
 from decent.inputs.tables.lines import numbered_lines
 from decent.inputs.tables.notes import BadLine, Notes
 from decent.inputs.tables.records import Splitter
 from decent.inputs.tables.values import column_name
 
+MAX_BYTES = limits.MIB
 HEADINGS = ("host", "hosts", "hostname", "hostnames", "host_name", "address", "ip", "ip_address")
 """names of the column with the hosts that no machine is likely to have"""
 NAMES = (*HEADINGS, "name", "machine", "node", "server")
@@ -83,7 +84,8 @@ def _parse_host(entry: str, source: str) -> Host:
 
 
 def _read_file(path: Path, source: str) -> list[Host]:
-    lines = [_without_comment(line) for line in text_files.read(path).split("\n")]
+    with limits.naming(source):
+        lines = [*map(_without_comment, text_files.read(path, MAX_BYTES).split("\n"))]
     notes = Notes()
     try:
         read = _entries_in_table if any(map(_is_header, lines)) else _entries_in_list
@@ -94,15 +96,17 @@ def _read_file(path: Path, source: str) -> list[Host]:
         raise ConfigError(f"{source}: the file has no hosts", remedy=FORMS)
     hosts: list[Host] = []
     seen = Counter[str]()
+    workers = 0
     for line, entry in entries:
         host = _parse_host(entry, f"{source}, line {line}")
         if seen[host.name] and ":" in entry:  # schedulers repeat a bare name for each worker
             notes.add("repeated hosts, whose workers were added up", line)
         seen[host.name] += 1
-        if host.name.lower() in TOTALS and host.workers == sum(each.workers for each in hosts):
+        if host.name.lower() in TOTALS and host.workers == workers:
             notes.add("a row with the total, which was ignored", line)
         else:
             hosts.append(host)
+            workers += host.workers
     if notes.counts:
         _warn(f"{source} has {notes.describe()}")
     return hosts

@@ -1,4 +1,4 @@
-"""Recognise two common mistakes in TOML: a Windows path in double quotes, and another format."""
+"""Recognise common mistakes in TOML, such as a Windows path in double quotes, or another format."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ PATH = re.compile(
 PATH_KEY = re.compile(r"(?:\b|_)(?:data|path|dir|folder|file|out|model|base|root|name)\s*=\s*$")
 YAML_LINE = re.compile(r"^(?:---|[\w.-]+:(?: .*)?)$", re.MULTILINE)
 TOML_LINE = re.compile(r"^[ \t]*+[\w.-]++[ \t]*+=", re.MULTILINE)
+NAMED = re.compile(r"""^[ \t]*+(method|task|topology|schedule|dynamics|merge) *= *["']""", re.M)
 
 
 def advice_for(path: Path, text: str) -> str:
@@ -38,6 +39,9 @@ def advice_for(path: Path, text: str) -> str:
             f"convert this {'JSON' if is_json else 'YAML'} to TOML: write `steps: 500` as "
             "`steps = 500`, text in quotes, and the keys inside `task:` below a line `[task]`"
         )
+    for name in NAMED.findall(text):
+        if re.search(rf"^[ \t]*+{name}\.\w", text, re.MULTILINE):
+            return f"write {name}.name = … in place of {name} = …, because it has options"
     return PATH_ADVICE if any(_broken_paths(text)) else ""
 
 

@@ -23,9 +23,9 @@ per unit of time on average. Workers may also be listed for a family. Without a 
 `relayed` edges share.
 
 GraphML, node-link JSON and networkx graphs have the same keys, as attributes of the graph, nodes
-and edges. Other attributes are ignored, except `weight`, networkx's name for the rate. Workers are
-numbered in the order of the nodes. Labels that differ from these numbers become names. networkx is
-imported when it is needed.
+and edges. Other attributes are ignored, except `weight`, networkx's name for the rate, and one such
+as `latency`. Workers are numbered in the order of the nodes. Labels that differ from these numbers
+become names. networkx is imported when it is needed.
 
 GML is only read, as are edge lists and adjacency matrices: see `decent.topology.tables`.
 """
@@ -53,6 +53,7 @@ from decent.topology import tables as table_files
 from decent.topology.edges import LINK_KEYS, Edge, check_size
 from decent.topology.families import FAMILIES, build, family
 from decent.topology.graph import Link, Topology, list_workers
+from decent.topology.tables.latencies import Latencies, latencies_by_name
 
 if TYPE_CHECKING:
     import networkx
@@ -93,7 +94,8 @@ def load(path_or_name: str | Path) -> Topology:
         if read is None:
             limits.check_file_size(path, MAX_TABLE_BYTES)
             return from_networkx(table_files.read(path))
-        return read(limits.read_bytes(path, MAX_BYTES))
+        data = limits.read_bytes(path, MAX_BYTES)
+        return from_toml(data) if suffix == ".toml" else read(data, latencies_by_name(path))
     except OSError as error:
         raise TopologyError(f"{path}: {error.strerror}", remedy="check the path") from None
     except NewerFormat as error:
@@ -323,14 +325,14 @@ def to_networkx(topology: Topology) -> networkx.Graph:
     return graph
 
 
-def from_networkx(graph: networkx.Graph) -> Topology:
-    """Convert an undirected networkx graph and its attributes to a topology."""
+def from_networkx(graph: networkx.Graph, latencies: Latencies | None = None) -> Topology:
+    """Convert an undirected networkx graph to a topology. Its weights may be `latencies`."""
     if graph.is_directed():
         raise TopologyError(
             "the graph is directed, but exchanges go both ways",
             remedy="convert it first: graph.to_undirected()",
         )
-    graph = maps.simplified(graph)
+    graph = maps.simplified(maps.with_round_trips(graph, latencies))
     numbers = {label: i for i, label in enumerate(graph)}
     named = any(
         str(label) != str(i) or "name" in graph.nodes[label] for label, i in numbers.items()
@@ -387,7 +389,7 @@ class _NodeCounter:
         self._depth -= 1
 
 
-def from_graphml(data: bytes) -> Topology:
+def from_graphml(data: bytes, latencies: Latencies | None = None) -> Topology:
     """Return the topology in the text of a GraphML file, as networkx writes it."""
     import networkx
 
@@ -395,11 +397,11 @@ def from_graphml(data: bytes) -> Topology:
     ElementTree.fromstring(data, ElementTree.XMLParser(target=counter))
     graph = networkx.read_graphml(io.BytesIO(data))
     _check_nodes_listed(graph, counter.nodes)
-    return from_networkx(graph)
+    return from_networkx(graph, latencies)
 
 
-def _from_gml(data: bytes) -> Topology:
-    return from_networkx(maps.parse_gml(text_files.decode(data)))
+def _from_gml(data: bytes, latencies: Latencies | None = None) -> Topology:
+    return from_networkx(maps.parse_gml(text_files.decode(data)), latencies)
 
 
 def to_graphml(topology: Topology) -> bytes:
@@ -411,7 +413,7 @@ def to_graphml(topology: Topology) -> bytes:
     return stream.getvalue()
 
 
-def from_json(data: bytes) -> Topology:
+def from_json(data: bytes, latencies: Latencies | None = None) -> Topology:
     """Return the topology in the text of a node-link JSON file.
 
     Its edges are under `edges`, or under `links` as networkx wrote them before 3.6.
@@ -421,7 +423,7 @@ def from_json(data: bytes) -> Topology:
     parsed = limits.parse_json(text_files.decode(data))
     graph = networkx.node_link_graph(parsed, edges="links" if "links" in parsed else "edges")
     _check_nodes_listed(graph, len(parsed["nodes"]))
-    return from_networkx(graph)
+    return from_networkx(graph, latencies)
 
 
 def to_json(topology: Topology) -> bytes:
@@ -449,7 +451,7 @@ class _FileFormat(NamedTuple):
     """A format of files: its name, and the functions that read and write it."""
 
     name: str
-    read: Callable[[bytes], Topology]
+    read: Callable[..., Topology]
     write: Callable[[Topology], bytes]
 
 

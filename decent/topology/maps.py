@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import re
+import string
 import warnings
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from decent.errors import InputWarning
+from decent.inputs.tables.units import unit_in
+from decent.topology.tables.cells import number
+from decent.topology.tables.latencies import Latencies, find_column
 
 if TYPE_CHECKING:
     import networkx
@@ -21,6 +25,27 @@ def parse_gml(text: str) -> networkx.Graph:
 
     declared = re.sub(r"\bgraph\s*\[", r"\g<0> multigraph 1 ", text, count=1)
     return networkx.parse_gml(declared, label=None)
+
+
+def with_round_trips(graph: networkx.Graph, of_file: Latencies | None) -> networkx.Graph:
+    """Return `graph` with "round_trip_ms" in place of an attribute such as "latency"."""
+    keys = dict.fromkeys(str(key) for *_, link in graph.edges(data=True) for key in link)
+    key, latencies = find_column([*keys], of_file)
+    if latencies is None:
+        return graph
+    converted = graph.copy()
+    for a, b, link in converted.edges(data=True):
+        written = str(link.pop(key, ""))
+        digits = written.rstrip(string.ascii_letters + "μµ")
+        value = number(digits.strip())
+        if value is None:
+            message = f"the attribute {key!r} is ignored, because {a}–{b} has no number for it"
+            warnings.warn(message, InputWarning, stacklevel=1)
+            return graph
+        latencies = latencies._replace(unit=unit_in(written) or latencies.unit)  # as in "50 ms"
+        link["round_trip_ms"] = latencies.round_trip_ms(value)
+    warnings.warn(f"{key}: {latencies.note}", InputWarning, stacklevel=1)
+    return converted
 
 
 def simplified(graph: networkx.Graph) -> networkx.Graph:

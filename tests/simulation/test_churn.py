@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import csv
 import json
+import warnings
 from pathlib import Path
 
+import pandas as pd
 import pytest
 from cli.conftest import decent
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.inputs.churn import read_churn
+from decent.inputs.churn import Change, Churn, read_churn
 
 TRACE = (
     "5000,add,a\n5000,add,b\n"
@@ -70,16 +73,74 @@ def test_each_machine_of_a_trace_has_a_number_of_its_own(
     assert churn.workers == max(counts)
 
 
+TIMES = {
+    "time_ms": [0, 90_000, 180_000],
+    "seconds": [0, 90, 180],
+    "Elapsed (min)": [1.0, 2.5, 4.0],
+    "timeInHours": [0, 0.025, 0.05],
+    "timestamp": pd.to_datetime([0, 90, 180], unit="s"),
+}
+
+
+@given(
+    st.sampled_from([*TIMES]),
+    st.permutations(range(4)),
+    st.fixed_dictionaries(
+        {
+            "sep": st.sampled_from(",;\t"),
+            "index": st.booleans(),
+            "quoting": st.sampled_from([csv.QUOTE_MINIMAL, csv.QUOTE_ALL]),
+        }
+    ),
+    st.booleans(),
+)
+def test_a_trace_is_read_as_pandas_writes_it(
+    tmp_path_factory: pytest.TempPathFactory,
+    time: str,
+    order: list[int],
+    options: dict[str, object],
+    has_zone: bool,
+) -> None:
+    names = "Paris, rack 1", "7", "Paris, rack 1"
+    columns = {time: TIMES[time], "event": ["add", "add", "remove"], "node": names, "zone": 3}
+    frame = pd.DataFrame(columns).iloc[:, [k for k in order if has_zone or k < 3]]
+    file = tmp_path_factory.mktemp("trace") / "trace.csv"
+    frame.to_csv(file, **options)
+    with warnings.catch_warnings(record=True, action="always") as said:
+        churn = read_churn(file)
+    assert churn == Churn(1, 2, (Change(90, True, 1), Change(180, False, 0)))
+    assert churn.names == names
+    assert ["'zone', which was ignored" in str(each.message) for each in said] == [True] * has_zone
+
+
+@pytest.mark.parametrize(
+    ("text", "warning"),
+    [
+        ("time,event,name\n0,add,a\n30,add,b", "as milliseconds"),
+        ("0;add;a\n30.000;add;b", "as 30 "),
+    ],
+)
+def test_an_assumed_unit_is_named(tmp_path: Path, text: str, warning: str) -> None:
+    (tmp_path / "trace.csv").write_text(text)
+    with pytest.warns(UserWarning, match=warning):
+        assert read_churn(tmp_path / "trace.csv").changes == (Change(0.03, True, 1),)
+
+
 @pytest.mark.parametrize(
     ("text", "error"),
     [
         (None, "trace.csv"),
         ("", "has no machine"),
-        ("0,add,a\n5,reboot,a", "line 2: cannot read"),
-        ("soon,add,a", "line 1: cannot read"),
-        ("0,add,a\n5,add,a", "line 2: 'a' is added, but is there already"),
-        ("0,add,a\n5,remove,b", "line 2: 'b' is removed, but is not there"),
-        ("0,add,a\n5,remove,a", "line 2: the last machine is removed"),
+        ("0,add,a\n5,reboot,a", "line 2 is no event"),
+        ("soon,add,a", "line 1 is no event"),
+        ("0,add,a\n5,add,a", "line 2 adds 'a' again"),
+        ("0,add,a\n5,remove,b", "line 2 removes 'b', which is not there"),
+        ("0,add,a\n5,remove,a", "line 2 removes the last machine"),
+        ("5,reboot,a\n6,add,a", "line 1 is no event"),
+        ('0,add,"a\n5,add,b', "line 1 opens a quote"),
+        ('{"data": [1, 2, 0]}', "has no machine that is added"),
+        pytest.param("".join(f"0,add,{k}\n" for k in range(200_000)), "65,535", id="too many"),
+        pytest.param("#" * 2**25, "larger than 16 MiB", id="too large"),
     ],
 )
 def test_a_bad_trace_gets_one_error(tmp_path: Path, text: str | None, error: str) -> None:

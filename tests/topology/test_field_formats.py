@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
+import warnings
 from collections.abc import Callable
 from pathlib import Path
 
 import networkx as nx
+import numpy as np
 import pytest
 from scipy import io, sparse
 
@@ -117,3 +120,51 @@ def test_other_files_get_one_error(name: str, text: str, message: str, tmp_path:
     (tmp_path / name).write_text(text)
     with pytest.raises(TopologyError, match=message):
         load(tmp_path / name)
+
+
+def _matrix(graph: nx.Graph) -> np.ndarray:
+    return nx.to_numpy_array(graph)
+
+
+LATENCY_WRITERS: dict[str, Callable[[nx.Graph, Path], object]] = {
+    "csv": lambda graph, path: np.savetxt(path, _matrix(graph), delimiter=","),
+    "npy": lambda graph, path: np.save(path, _matrix(graph)),
+    "npz": lambda graph, path: sparse.save_npz(path, sparse.csr_array(_matrix(graph))),
+    "mtx": lambda graph, path: io.mmwrite(path, sparse.coo_array(_matrix(graph))),
+    "edges": nx.write_weighted_edgelist,
+    "edgelist": nx.write_edgelist,
+    "tsv": lambda graph, path: nx.to_pandas_edgelist(graph).to_csv(path, sep="\t", index=False),
+    "gml": nx.write_gml,
+    "graphml": nx.write_graphml,
+    "json": lambda graph, path: path.write_text(json.dumps(nx.node_link_data(graph))),
+}
+HAVE_KEYS = "edgelist", "tsv", "gml", "graphml", "json"
+
+
+@pytest.mark.parametrize(
+    ("name", "key"),
+    [
+        *((f"latency_ms.{each}", "weight") for each in LATENCY_WRITERS),
+        *((f"map.{each}", key) for each in HAVE_KEYS for key in ("latency", "rttMs")),
+        ("cloudping.csv", "weight"),
+    ],
+)
+def test_a_latency_is_a_latency_in_every_format(tmp_path: Path, name: str, key: str) -> None:
+    graph = nx.complete_graph(5)
+    nx.set_edge_attributes(graph, {(i, j): 50.0 * (j - i) for i, j in graph.edges}, key)
+    LATENCY_WRITERS[name.partition(".")[2]](graph, tmp_path / name)
+    with pytest.warns(InputWarning, match="read as round trips in ms"):
+        found = load(tmp_path / name)
+    assert len({*found.rates}) == 1
+    assert [each.latency_s for each in found.links] == [(j - i) / 40 for i, j in found.edges]
+
+
+@pytest.mark.parametrize("suffix", ["csv", "npy", "npz", "mtx", "edges"])
+def test_numbers_without_a_name_are_said_to_be_rates(tmp_path: Path, suffix: str) -> None:
+    graph = nx.complete_graph(5)
+    nx.set_edge_attributes(graph, {(i, j): j - i for i, j in graph.edges}, "weight")
+    for stem, notes in ("planetlab", 1), ("rates", 0):
+        LATENCY_WRITERS[suffix](graph, tmp_path / f"{stem}.{suffix}")
+        with warnings.catch_warnings(record=True, action="always") as said:
+            assert load(tmp_path / f"{stem}.{suffix}").links is None
+        assert sum("as relative rates" in str(each.message) for each in said) == notes

@@ -19,6 +19,7 @@ from decent.topology import Topology, get, load
 pytestmark = pytest.mark.filterwarnings(
     "error::decent.errors.InputWarning",
     "ignore:.*may be pandas' default header",  # if the first edge is 0,1
+    "ignore:.*read as relative rates",
 )
 Writer = Callable[[nx.Graph, Path], object]
 

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from typing import NamedTuple
 
-WORDS = re.compile(r"\b(laten[cz]\w*|delays?|rtts?|pings?|round ?trips?|ms|milliseconds)\b")
-UNITS_MS = {
-    "ms": 1.0,
-    "s": 1e3,
-    "sec": 1e3,
-    "seconds": 1e3,
-    "us": 1e-3,
-    "μs": 1e-3,
-    "microseconds": 1e-3,
-}
+from decent.inputs.tables.units import UNITS_MS, unit_in, words_in
+
+WORDS = re.compile(r"\b(laten[cz]\w*|delays?|rtts?|(cloud)?pings?|round ?trips?|ms|milliseconds)\b")
+RATES = re.compile("weight|rate|adj|mixing", re.IGNORECASE)
+"""what says that numbers are no latencies"""
+ASSUMED = (
+    "the numbers are read as relative rates, so the link with the largest is used most. To say "
+    'what they are, put "rates" or "latency_ms" into the name of the file'
+)
 
 
 class Latencies(NamedTuple):
@@ -34,13 +34,26 @@ class Latencies(NamedTuple):
 
 def latencies_in(heading: str) -> Latencies | None:
     """Return what a heading such as "latency (ms)" says, or None if it names no latency."""
-    words = re.findall(r"[^\W\d_]+", re.sub("['’]s", "", heading.casefold()))
-    text = " ".join(words)
+    text = " ".join(words_in(heading))
     if not WORDS.search(text):
         return None
-    bracketed = re.findall(r"[(\[](\w+)[)\]]", heading.casefold())
-    after_in = re.findall(r"\bin (\w+)", text)
-    units = [each for each in (*bracketed, *after_in, words[-1]) if each in UNITS_MS]
-    if "US" in heading:  # the country
-        units = [each for each in units if each != "us"]
-    return Latencies(units[0] if units else "ms", bool(re.search(r"\bone ?way\b", text)))
+    unit = unit_in(heading, longest_ms=1e3)  # "latency_min" is a minimum
+    return Latencies(unit or "ms", bool(re.search(r"\bone ?way\b", text)))
+
+
+def latencies_by_name(path: Path) -> Latencies | None:
+    """Return what the name of a file says. "us" is more likely a country there than a unit."""
+    return latencies_in(" ".join(words_in(path.stem)).upper())
+
+
+def find_column(keys: list[str], of_file: Latencies | None) -> tuple[str, Latencies | None]:
+    """Return which of an edge's `keys` has its latency, if not "round_trip_ms", and its meaning.
+
+    In a file of latencies that is the weight, as NetworkX calls any number.
+    """
+    if "round_trip_ms" in keys:
+        return "", None
+    for key in keys:
+        if latencies := latencies_in(key):
+            return key, latencies
+    return ("weight", of_file) if of_file and "weight" in keys else ("", None)

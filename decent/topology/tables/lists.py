@@ -10,7 +10,7 @@ from decent.errors import TopologyError
 from decent.topology.edges import LINK_KEYS
 from decent.topology.tables.cells import FORMS, Row, Table, is_name, is_word, name, number
 from decent.topology.tables.graph import Attributes, FileGraph
-from decent.topology.tables.latencies import Latencies, latencies_in
+from decent.topology.tables.latencies import Latencies, find_column
 
 ENDS = (("source", "target"), ("from", "to"), ("src", "dst"))
 """headers of the two columns that name the workers"""
@@ -75,10 +75,9 @@ def read_edge_list(table: Table, latencies: Latencies | None = None) -> FileGrap
     """Return the graph of a table with an edge in each row. Its numbers may be `latencies`."""
     header, first, second, rows = _find_columns(table)
     graph = FileGraph()
-    if latencies and table.width == 3 and rows[0] is table.filled[0]:
-        header = [*header[:2], "round_trip_ms"]
-    else:
-        header, latencies = _with_latency_column(header)
+    keys = [each for k, each in enumerate(header[: table.width]) if k not in (first, second)]
+    keys += dict(ATTRIBUTE.findall(rows[0].attributes or ""))
+    latency_key, latencies = find_column(keys, latencies)
     if latencies:
         graph.notes.append(latencies.note)
     if _may_be_default_header(table) and rows[0] is table.filled[0]:
@@ -99,6 +98,8 @@ def read_edge_list(table: Table, latencies: Latencies | None = None) -> FileGrap
             )
         values = dict(zip(header, row.cells, strict=False))
         values.update(ATTRIBUTE.findall(row.attributes or ""))
+        if latencies:
+            values["round_trip_ms"] = values.pop(latency_key, "")
         attributes = _read_attributes(row, values)
         if latencies and "round_trip_ms" in attributes:
             attributes["round_trip_ms"] = latencies.round_trip_ms(attributes["round_trip_ms"])
@@ -113,14 +114,6 @@ def read_edge_list(table: Table, latencies: Latencies | None = None) -> FileGrap
             'numbers as relative rates, call them "weight"'
         )
     return graph
-
-
-def _with_latency_column(header: list[str]) -> tuple[list[str], Latencies | None]:
-    """Rename a column such as "latency (ms)" to its key, and return what its numbers mean."""
-    for cell in header:
-        if "round_trip_ms" not in header and (latencies := latencies_in(cell)):
-            return ["round_trip_ms" if each == cell else each for each in header], latencies
-    return header, None
 
 
 def _read_attributes(row: Row, values: dict[str, str]) -> Attributes:

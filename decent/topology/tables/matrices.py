@@ -105,10 +105,12 @@ def find_with_labels(table: Table) -> Matrix | None:
     if names is None or not len(names) == len(rest) == table.width - 1:
         return None
     if {*names} != {*by_name}:
-        if len(names) > 3 and not top.cell(0) and all(map(is_word, [*names, *by_name])):
+        is_matrix = not top.cell(0) or 2 * len(by_name.keys() & names) > len(names)
+        if len(names) > 3 and is_matrix and all(map(is_word, [*names, *by_name])):
             missing = next(each for each in names if each not in by_name)
+            other = next((f"; one is called {k!r}" for k in by_name if k not in names), "")
             raise TopologyError(
-                f"the matrix has a column {missing!r}, but no row of that name",
+                f"the matrix has a column {missing!r}, but no row of that name{other}",
                 remedy="put the same names in its first row and its first column",
             )
         return None

@@ -10,21 +10,22 @@ from typing import Any
 from decent.errors import TopologyError
 from decent.topology.edges import MAX_EDGES, check_size
 from decent.topology.tables.graph import FileGraph
+from decent.topology.tables.latencies import Latencies
 
 BANNER = "%%MatrixMarket"
 ENTRY_BYTES = 24
 
 
-def read_matrix_market(text: str) -> FileGraph:
+def read_matrix_market(text: str, latencies: Latencies | None) -> FileGraph:
     from scipy.io import mminfo, mmread
 
     data = (text.strip() + "\n").encode()
     rows, _, entries, *_ = mminfo(io.BytesIO(data))
     check_size(rows, entries // 2)
-    return _as_graph(mmread(io.BytesIO(data)))
+    return _as_graph(mmread(io.BytesIO(data)), latencies)
 
 
-def read_npz(path: Path) -> FileGraph:
+def read_npz(path: Path, latencies: Latencies | None) -> FileGraph:
     """Read a file of `scipy.sparse.save_npz`. Pickled objects are never loaded."""
     from scipy.sparse import load_npz
 
@@ -34,10 +35,10 @@ def read_npz(path: Path) -> FileGraph:
     matrix = load_npz(path)
     if hasattr(matrix, "check_format"):  # converting trusts its indices
         matrix.check_format(full_check=True)
-    return _as_graph(matrix)
+    return _as_graph(matrix, latencies)
 
 
-def _as_graph(matrix: Any) -> FileGraph:
+def _as_graph(matrix: Any, latencies: Latencies | None) -> FileGraph:
     from scipy.sparse import coo_array
 
     rows, columns = matrix.shape
@@ -51,6 +52,11 @@ def _as_graph(matrix: Any) -> FileGraph:
     entries.sum_duplicates()
     entries.eliminate_zeros()
     graph = FileGraph(dict.fromkeys(map(str, range(rows))))
-    for i, j, value in zip(entries.row, entries.col, entries.data, strict=True):
-        graph.add_edge(i + 1, str(i), str(j), {"weight": float(value)})
+    for i, j, value in zip(entries.row, entries.col, map(float, entries.data), strict=True):
+        if not latencies:
+            graph.add_edge(i + 1, str(i), str(j), {"weight": value})
+        elif i != j:
+            graph.add_edge(i + 1, str(i), str(j), {"round_trip_ms": latencies.round_trip_ms(value)})
+    if latencies:
+        graph.notes.append(latencies.note)
     return graph
