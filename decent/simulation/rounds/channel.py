@@ -160,7 +160,7 @@ class EncodingChannel(Channel, ABC):
         self.bytes = np.zeros(n, dtype=np.int64)
         """sent by each worker of this process, without headers"""
         self.codec = codec
-        self._encoding = Encoding.of(codec, shapes)
+        self.encoding = Encoding.of(codec, shapes)
         self._mixes = 0  # in this round; each has its own z
         self._z: dict[int, dict[tuple[int, ...], Tensor]] = defaultdict(dict)
 
@@ -191,7 +191,7 @@ class EncodingChannel(Channel, ABC):
         is_known = np.array([tuple(edge) in z for edge in edges.tolist()], dtype=bool)
         mixed = rows.clone()
         zeros = torch.zeros_like(rows[0])
-        for chosen, encoding in ((~is_known, Encoding()), (is_known, self._encoding)):
+        for chosen, encoding in ((~is_known, Encoding()), (is_known, self.encoding)):
             self.exchanges += int(chosen.sum())
             is_here = np.isin(edges[chosen].T.reshape(-1), self.workers)
             if not is_here.any():
@@ -208,7 +208,7 @@ class EncodingChannel(Channel, ABC):
     def swap(self, edges: Ints, messages: Tensor) -> tuple[Tensor, Tensor]:
         self._refuse_codecs(TopK, Sign)
         self.exchanges += len(edges)
-        return self._swap(edges, messages, self._encoding)
+        return self._swap(edges, messages, self.encoding)
 
     def mean(self, rows: Tensor, shares: Tensor | None) -> Tensor:
         self._refuse_codecs(Sign)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect
 from dataclasses import dataclass, field
 from functools import partial
+from statistics import fmean
 
 import numpy as np
 import torch
@@ -14,11 +15,13 @@ from torch import Tensor
 from decent.errors import ProtocolError
 from decent.worker.codecs import Array, Codec, DType, EncodedChunk, Sign, TopK
 from decent.worker.gossip.blocks import Shapes, Tensors
-from decent.worker.gossip.compressor import Compressed
+from decent.worker.gossip.compressor import Compressed, describe_large_error
 
 POSITION = np.dtype(np.uint32)
 SIGN_BLOCK = 256
 """values that share a magnitude"""
+CHECKED = 20
+"""the first messages of a user's compressor, whose error is measured"""
 
 
 def top_k(rows: Tensor, share: float) -> Tensor:
@@ -80,6 +83,10 @@ class Encoding:
         row[where] = self.codec.decode_message(values, count, dtype).values
         return like.new_tensor(row)
 
+    def notices(self) -> list[str]:
+        """Return the warnings about the messages so far."""
+        return []
+
     def _sparse_bytes(self, count: int, dtype: DType) -> int:
         """Return the bytes of `count` values with their positions."""
         return count * POSITION.itemsize + self.codec.message_bytes(count, dtype)
@@ -104,9 +111,17 @@ class _OwnEncoding(Encoding):
 
     codec: Compressed
     tensors: Tensors
+    errors: list[float] = field(default_factory=list)
 
     def encode(self, row: Tensor) -> Array:
-        return self.codec.compress(row.numpy(force=True), self.tensors.blocks)
+        payload = self.codec.compress(row.numpy(force=True), self.tensors.blocks)
+        if len(self.errors) < CHECKED and row.any():
+            self.errors.append(float((self.decode(payload, row[None]) - row).norm() / row.norm()))
+        return payload
+
+    def notices(self) -> list[str]:
+        text = describe_large_error(self.codec.title, fmean(self.errors or [0]))
+        return [text] if text else []
 
     def decode(self, payload: Array, like: Tensor) -> Tensor:
         return like.new_tensor(self.codec.expand(payload, like.shape[1], self.tensors.blocks))

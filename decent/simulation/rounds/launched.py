@@ -122,6 +122,8 @@ def _run_rounds(
             timer.wait_after(gossip.steps)
     models = sum(channel.gather(channel.bytes[channel.me])) / problem.n / problem.start.nbytes
     gossip.note(topology=summarise_graph(config, problem, models / latest.gradients))
+    if notices := channel.encoding.notices():
+        gossip.note(notices=notices)
     channel.end()
     gossip.sync()
     return curve

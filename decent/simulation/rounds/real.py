@@ -66,17 +66,17 @@ class RealChannel(EncodingChannel):
         self._trade(dict.fromkeys(self._others, np.empty(0)), self._others, LAST_LABEL)
 
     def _multiply(self, matrix: Matrix, rows: Tensor) -> tuple[Tensor, Tensor]:
-        payload = self._encoding.encode(rows[0])
+        payload = self.encoding.encode(rows[0])
         receivers = matrix.receivers[matrix.senders == self.me].tolist()
         senders = matrix.senders[matrix.receivers == self.me].tolist()
         label = self._label("multiply", rows.shape, matrix.senders, matrix.receivers)
         payloads = self._send(dict.fromkeys(receivers, payload), senders, label)
-        sent = self._encoding.decode(payload, rows)
+        sent = self.encoding.decode(payload, rows)
         product = torch.zeros_like(rows)
         entries = matrix.entries
         for place in np.flatnonzero(entries.row == self.me):
             sender = int(entries.col[place])
-            row = sent if sender == self.me else self._encoding.decode(payloads[sender], rows)
+            row = sent if sender == self.me else self.encoding.decode(payloads[sender], rows)
             product.add_(row, alpha=float(entries.data[place]))
         return sent[None], product
 

@@ -163,6 +163,7 @@ class RoundsRun(StackedRun):
         }
 
     def _notices(self) -> Iterator[str]:
+        yield from self.channel.encoding.notices()
         if self._bypasses:
             yield BYPASSED
         if isinstance(self.method, WithPeriod) and self.method.period > self.config.steps:

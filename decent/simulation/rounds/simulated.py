@@ -118,7 +118,7 @@ class SimulatedChannel(EncodingChannel):
         self.clocks.step(workers.numpy(force=True))
 
     def _multiply(self, matrix: Matrix, rows: Tensor) -> tuple[Tensor, Tensor]:
-        sent, sizes = self._encoding.round_trip(rows)
+        sent, sizes = self.encoding.round_trip(rows)
         self._send(matrix.senders, matrix.receivers, sizes[matrix.senders])
         return sent, matrix.tensor(rows) @ sent
 
