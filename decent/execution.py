@@ -14,6 +14,7 @@ and what the engine writes. If the input turns out to be unusable, no folder is 
 from __future__ import annotations
 
 import os
+import re
 import time
 import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -45,6 +46,7 @@ from decent.observe import harm
 from decent.observe.curves import Curve
 from decent.simulation import unused
 from decent.topology import Topology
+from decent.topology.families import FAMILIES
 
 DEFAULT = "digits"
 """the configuration of a run for which none is given, except for how its workers average"""
@@ -277,6 +279,9 @@ def make_plan(
         settings.insert(0, "method.name=network")
         config = configs.load(source, settings, script, task_options, chosen_by_user)
     keys_of_user = unused.set_by_user(config, included)
+    has_size = "workers" in keys_of_user or any(re.match(r"\s*workers\s*=", k) for k in settings)
+    if not has_size and "topology.name" in keys_of_user and config.topology.name not in FAMILIES:
+        config = msgspec.structs.replace(config, workers=None)  # the graph's file has it
     if config.simulation.churn and not real:
         workers = read_churn(Path(config.simulation.churn)).workers
         if "workers" in keys_of_user and config.workers != workers:

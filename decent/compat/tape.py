@@ -94,6 +94,7 @@ _NESTED_FIELDS_8: dict[str, tuple[str, ...]] = {
 }
 
 _LIMITS_8: dict[str, Any] = {
+    "asks_once": False,
     "merges_in_order": False,
     "sends_factors": False,
     "shortens_ends": False,

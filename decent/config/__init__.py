@@ -18,6 +18,7 @@ checked before anything starts.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from copy import deepcopy
@@ -477,6 +478,9 @@ class Config(Strict, frozen=True):
             rate = self._automatic_rate(steps or self.steps)
         if rate == "own" or graph.n == 1:
             return graph
+        is_default = table.rate == "auto" or "topology.rate" in self.defaulted
+        if self.dynamics.name == "dadao" and is_default and table.models is None:
+            rate = max(rate, _rate_for_dadao(graph))
         return graph.with_models_per_worker(rate)
 
     def _automatic_rate(self, steps: int) -> float:
@@ -650,6 +654,13 @@ def load(
     return from_dict(_with_absolute_paths(data, Path()))
 
 
+def _rate_for_dadao(graph: _topology.Topology) -> float:
+    """Return the models per worker and step with which χ₁χ₂ ≤ ½, as DADAO's proof assumes."""
+    unit = graph.with_models_per_worker(1.0)
+    product = unit.chi_1 * unit.chi_2
+    return math.ceil(10 * math.sqrt(2 * product)) / 10 if product < math.inf else 0.0
+
+
 def _read_tables(source: Source) -> dict[str, Any]:
     """Read `source` as nested dictionaries, upgrade old keys, and make paths absolute."""
     data: dict[str, Any]
@@ -743,14 +754,15 @@ def from_dict(data: dict[str, Any]) -> Config:
 
 
 def _with_absolute_paths(data: dict[str, Any], home: Path) -> dict[str, Any]:
-    """Make the topology and script paths in `data` absolute, resolving them against `home`.
+    """Make the paths of files in `data` absolute, resolving them against `home`.
 
     A copy of the configuration in another folder then finds them too.
     """
     topology = data.get("topology")
     if isinstance(topology, str):
         data["topology"] = {"name": topology}
-    for table, key in (("topology", "name"), ("script", "file"), ("simulation", "churn")):
+    paths = ("topology", "name"), ("script", "file"), ("simulation", "churn"), ("task", "file")
+    for table, key in paths:
         inner = data.get(table)
         if not isinstance(inner, dict):
             continue

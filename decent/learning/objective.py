@@ -46,6 +46,11 @@ class Objective(ABC):
     tile: int | None = None
     """number of gradients that a CPU computes fastest in one call; None: it does not matter"""
 
+    @property
+    def has_exact_gradients(self) -> bool:
+        """Whether this is a convex problem whose gradients use all of a worker's data."""
+        return hasattr(self, "mu") and type(self).draw is Objective.draw
+
     def draw(self, workers: Tensor) -> Tensor:
         """Return the sample indices [k, …] for the next gradients of `workers` [k].
 

@@ -78,12 +78,15 @@ class Trainer:
         """time spent in steps"""
         self.loss = math.nan
         """moving average of the loss"""
-        self.batch_size = batch_size
-        self.parts = 1 if recipe is None else count_micro_batches(batch_size, recipe.micro_batch)
-        """the number of micro-batches in a batch"""
         self._name = named[-1] if named else f"worker {worker}"
         self._data = worker_dataset(task, worker % workers, workers)  # a run may have grown
         self.samples = len(self._data)  # type: ignore[arg-type]
+        is_exact = _has_exact_gradients(task, workers)
+        self.batch_size = self.samples if is_exact else batch_size
+        self.parts = 1
+        """the number of micro-batches in a batch"""
+        if recipe is not None and not is_exact:
+            self.parts = count_micro_batches(batch_size, recipe.micro_batch)
         self._start_batches(drawn=0)
         self._around_update = getattr(task, "around_update", nullcontext)
         self._random = torch.get_rng_state()
@@ -326,6 +329,11 @@ class Trainer:
             if self.recipe is not None:
                 self.recipe = replace(self.recipe, steps=steps)
         return steps
+
+
+def _has_exact_gradients(task: Task, workers: int) -> bool:
+    objective = task.objective(workers) if hasattr(task, "objective") else None
+    return getattr(objective, "has_exact_gradients", False)
 
 
 def torch_seed(seed: int, *names: str | int) -> int:

@@ -212,6 +212,15 @@ class View:
         """Return a copy of this view with all exchange rates multiplied by `factor`."""
         return replace(self, rates={peer: factor * rate for peer, rate in self.rates.items()})
 
+    def with_one_starter(self) -> View:
+        """Return a view in which one end of each edge has its whole rate, so that none collide.
+
+        That is the end from which the other is nearer in the cycle of the workers' numbers.
+        """
+        me, n = self.worker, self.workers
+        starts = {k for k in self.rates if ((k - me) % n, me) < ((me - k) % n, k)}
+        return replace(self, rates={k: 2 * rate * (k in starts) for k, rate in self.rates.items()})
+
     def draw_peer(self) -> int:
         """Return a random neighbour, with probabilities proportional to the rates."""
         return self._draw_peer_by_rate(self.rates)
@@ -411,6 +420,10 @@ class Agenda:
                 "before the training",
                 remedy='pass numbers by gossip.step(name=value), and read view.values.get("name")',
             ) from error
+        except (ArithmeticError, LookupError, ValueError):
+            if self._view.workers > 1:
+                raise
+            contact = math.inf, None  # a schedule need not expect a worker without peers
         self.next_time, self._peer = self._checked_time_and_peer(contact)
         self._repeats = self._repeats + 1 if self.next_time == before else 0
         if self._repeats > MAX_REPEATS:

@@ -55,6 +55,7 @@ OF_TASK_OPTIMIZER = ("lr", "weight_decay")
 """options of the built-in tasks that only their own optimizer uses"""
 WITHOUT_BATCHES = ("ridge", "logistic", "consensus")
 """tasks whose gradients are exact"""
+OF_RANDOM_DATA = ("samples", "features", "spread", "noise", "smallest", "largest")
 KEYS_OF_BUFFERS = {
     "merge.norm_statistics": {"norm statistics"},
     "merge.buffers": {"buffers", "frozen parameters"},
@@ -233,6 +234,8 @@ def _unused_by_task(config: Config) -> Iterator[str]:
     yield from ("work.batches", "work.loss")
     if config.task.name in WITHOUT_BATCHES:
         yield "batch_size"
+        if config.task.options.get("file"):
+            yield from (f"task.{option}" for option in OF_RANDOM_DATA)
     optimizer = config.optimizer
     if optimizer is not None and not is_import_path(config.task.name):
         for option in OF_TASK_OPTIMIZER:

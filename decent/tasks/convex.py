@@ -15,6 +15,8 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 import numpy as np
@@ -28,6 +30,8 @@ from decent.inputs.numbers import Count
 from decent.learning.objective import Objective
 from decent.learning.task import Options, check_worker
 from decent.model.vector import to_vector
+from decent.schedule import stream
+from decent.tasks.convex_files import read_samples
 
 DTYPE = torch.float64
 
@@ -77,7 +81,7 @@ class Point(nn.Module):
 class ConvexTask(Options, ABC):
     """Base class of tasks with f_i(x) = (1/m) Σ_j misfit(a_ij·x, b_ij) + (l2/2)‖x‖².
 
-    A task adds the data and the misfit.
+    A task adds the misfit, and random data. The rows of a `file` replace these.
     """
 
     name: ClassVar[str]
@@ -86,6 +90,7 @@ class ConvexTask(Options, ABC):
     l2: float
     start: Literal["normal", "zeros"]
     seed: int
+    file: str
 
     _workers = 0  # set by the first call of data() or objective()
     _problem: Convex | None = None
@@ -102,28 +107,52 @@ class ConvexTask(Options, ABC):
     def problem(self, designs: NDArray[np.float64], targets: NDArray[np.float64]) -> Convex:
         """Build the convex problem from all design matrices [n, m, d] and `targets` [n, m]."""
 
+    def as_targets(self, values: NDArray[np.float64]) -> NDArray[np.float64]:
+        """Return the targets for which the `values` in a file stand."""
+        return values
+
+    @cached_property
+    def _rows(self) -> Local:
+        design, values = read_samples(Path(self.file))
+        order = stream(self.seed, "rows").permutation(len(values))
+        return design[order], self.as_targets(values)[order]
+
+    def _part(self, worker: int) -> Local:
+        """Return a worker's data. A row of zeros, which has no gradient, fills a short part."""
+        if not self.file:
+            return self.local(worker)
+        design, targets = (each[worker :: self._workers] for each in self._rows)
+        missing = -(-len(self._rows[1]) // self._workers) - len(targets)
+        return np.pad(design, [(0, missing), (0, 0)]), np.append(targets, [1.0] * missing)
+
+    @property
+    def penalty(self) -> float:
+        """`l2`, lowered as the rows of zeros lower the misfit, so that the optimum stays."""
+        rows = len(self._rows[1]) if self.file else self._workers
+        return self.l2 * (rows / (rows + -rows % self._workers)) if self._workers else self.l2
+
     def objective(self, workers: int) -> Convex:
         """Return the convex problem for this number of workers; the latest one is cached."""
         if workers < 1:
             raise TaskError(f"workers = {workers} is less than 1")
         self._workers = workers
         if self._problem is None or self._problem.n != workers:
-            designs, targets = zip(*map(self.local, range(workers)), strict=True)
+            designs, targets = zip(*map(self._part, range(workers)), strict=True)
             self._problem = self.problem(np.stack(designs), np.stack(targets))
         return self._problem
 
     def model(self) -> nn.Module:
-        return Point(self.features, self.start)
+        return Point(self._rows[0].shape[1] if self.file else self.features, self.start)
 
     def data(self, worker: int, workers: int) -> TensorDataset:
         check_worker(worker, workers)
         self._workers = workers
-        return TensorDataset(*(torch.from_numpy(part)[None] for part in self.local(worker)))
+        return TensorDataset(*(torch.from_numpy(part)[None] for part in self._part(worker)))
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         x = next(model.parameters())
         designs, targets = (part.to(x.device) for part in batch)
-        return self.misfit(model(designs), targets) + self.l2 / 2 * x.square().sum()
+        return self.misfit(model(designs), targets) + self.penalty / 2 * x.square().sum()
 
     def evaluate(self, model: nn.Module) -> dict[str, float]:
         return self._solved_objective().measures(torch.from_numpy(to_vector(model))[None])

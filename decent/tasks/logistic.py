@@ -98,7 +98,7 @@ class LogisticObjective(Convex):
 
 @dataclass(eq=False)
 class Logistic(ConvexTask):
-    """Logistic regression with an ℓ2 penalty, convex; on random data, needs no files."""
+    """Logistic regression with an ℓ2 penalty, convex; on random data, or a LIBSVM or CSV file."""
 
     samples: Count = 100
     features: Count = 5
@@ -106,6 +106,7 @@ class Logistic(ConvexTask):
     l2: Positive = 1.0
     start: Literal["normal", "zeros"] = "normal"
     seed: int = 0
+    file: str = ""
 
     name: ClassVar[str] = "logistic"
 
@@ -117,13 +118,22 @@ class Logistic(ConvexTask):
         noise = rng.standard_normal((self.samples, self.features))
         return labels[:, None] * centre + noise, labels
 
+    def as_targets(self, values: NDArray[np.float64]) -> NDArray[np.float64]:
+        classes = np.unique(values)
+        if len(classes) != 2:
+            raise TaskError(
+                f"{self.file} has {len(classes)} different labels, but logistic needs two",
+                remedy="keep two classes, or use the task ridge",
+            )
+        return np.where(values == classes[1], 1.0, -1.0)
+
     def misfit(self, predictions: Tensor, targets: Tensor) -> Tensor:
         return -logsigmoid(targets * predictions).mean()
 
     def problem(
         self, designs: NDArray[np.float64], targets: NDArray[np.float64]
     ) -> LogisticObjective:
-        return LogisticObjective(designs, targets, self.l2)
+        return LogisticObjective(designs, targets, self.penalty)
 
 
 def newton(slope: Slope, start: Tensor, gradient: Tensor | float = 0.0) -> Tensor:

@@ -93,7 +93,7 @@ class RidgeObjective(Quadratic):
 
 @dataclass(eq=False)
 class Ridge(ConvexTask):
-    """Linear or ridge regression, convex, with a known optimum; on random data, needs no files."""
+    """Linear or ridge regression, with a known optimum; on random data, or a LIBSVM or CSV file."""
 
     samples: Count = 100
     features: Count = 5
@@ -103,6 +103,7 @@ class Ridge(ConvexTask):
     l2: Amount = 0.0
     start: Literal["normal", "zeros"] = "normal"
     seed: int = 0
+    file: str = ""
 
     name: ClassVar[str] = "ridge"
 
@@ -124,7 +125,7 @@ class Ridge(ConvexTask):
         return (predictions - targets).square().mean()
 
     def problem(self, designs: NDArray[np.float64], targets: NDArray[np.float64]) -> RidgeObjective:
-        return RidgeObjective(designs, targets, self.l2)
+        return RidgeObjective(designs, targets, self.penalty)
 
 
 def _check_hessians(H: Tensor, c: Tensor) -> None:

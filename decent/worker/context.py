@@ -130,6 +130,9 @@ class Limits:
     """whether gossip sends low-rank factors on slow links (see `gossip.choice`)"""
     shortens_ends: bool = True
     """whether means on slow links are coarse, and take the place of continuous means' overtime"""
+    asks_once: bool = True
+    """whether one end of an edge starts all of DADAO's exchanges, and a peer's mean always takes
+    the place of the next own one"""
 
 
 class LocalPeers:

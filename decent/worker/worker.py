@@ -22,7 +22,17 @@ from dataclasses import replace
 from functools import partial
 
 from decent.dynamics import Dynamics, system_on, with_schedule
-from decent.schedule import EVERYONE, Agenda, Continuous, Never, Schedule, View, is_own, stream
+from decent.schedule import (
+    EVERYONE,
+    Agenda,
+    Continuous,
+    Never,
+    Poisson,
+    Schedule,
+    View,
+    is_own,
+    stream,
+)
 from decent.topology import Topology
 from decent.worker.checkpoint import CheckpointCoordinator, CheckpointedComponent, Tree
 from decent.worker.contacts.history import ContactHistory
@@ -108,6 +118,8 @@ class Worker:
         view = View.of(topology, founder, settings.seed, settings.steps)
         if me != founder:
             view = replace(view, rng=stream(settings.seed, "schedule", me))
+        if context.limits.keeps_ratio and context.limits.asks_once and type(schedule) is Poisson:
+            view = view.with_one_starter()
         if context.limits.informs_schedule and is_own(schedule):
             context.history = ContactHistory(slots.array[0])
             view = replace(view, worker=me)

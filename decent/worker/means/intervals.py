@@ -72,6 +72,7 @@ class PeriodicAveraging(AllReduceRounds):
     downloading: bool = False  # has no parameters yet, so it takes part in no mean
     over: bool = False  # no further part is begun
     _called: int = 0  # the parts before this number are due
+    _called_at_request: int = 0  # its value after the schedule has last asked for a mean
     _asked: float = 0.0  # local time at which the schedule has last asked for a mean
     _began: float = -math.inf  # local time at which the last mean has begun
     _returned: bool = False  # has restarted, and does not know which part is next
@@ -112,15 +113,18 @@ class PeriodicAveraging(AllReduceRounds):
         return all(map(self.context.has_free_link_to, self.peers.neighbours))
 
     def request(self) -> None:
-        """Start or queue the next averaging round, unless a peer has already started it."""
+        """Start or queue the next mean, unless a peer has called one since the last request."""
         time = self.context.time
-        recent = (time + self._asked) / 2
+        is_covered = self._began > (time + self._asked) / 2
+        if self.context.limits.asks_once:
+            is_covered = self._called > self._called_at_request
         self._asked = time
         self.context.stats.means_due += 1
         if self._returned:  # another worker may know which part is next
             self._returned = False
-        elif self._began <= recent:
+        elif not is_covered:
             self._schedule_parts_through(self.begun + self.parts - 1)
+        self._called_at_request = self._called
 
     def _schedule_parts_through(self, number: int) -> None:
         """Schedule all-reduce `number`, and all others up to the end of its averaging round."""
@@ -438,12 +442,14 @@ class PeriodicAveraging(AllReduceRounds):
         ]
         stored = {name: getattr(self, name) for name in STORED}
         changes = None if self.changes is None else self.changes.state()
+        stored["called_at_request"] = self._called_at_request
         return {**stored, "parts": parts, "changes": changes}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Restore the averaging rounds from a checkpoint."""
         for name in STORED:
             setattr(self, name, state[name])
+        self._called_at_request = state.get("called_at_request", self._called)
         if self.changes is not None:
             self.changes.start_again(up_to_date=True)
             if state["changes"] is not None:
