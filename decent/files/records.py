@@ -161,6 +161,8 @@ class Status(TypedDict, total=False):
     models_sent: float
     bytes_sent: float
     bytes_received: float
+    to_optimum: float | None
+    """the squared distance, for a convex task"""
     last_distance: float
     """the distance between this worker's model and a peer's, at their last exchange"""
     skipped: float
@@ -223,6 +225,8 @@ class WorkerResult(TypedDict, total=False):
     `steps` and `ended` are known."""
 
     id: int
+    name: str
+    """in a simulation"""
     ended: str
     """how far it came: `training` (`merge()` was not called), `merging` (the merge did not
     complete), `merged`, `apart`, or `left` (`decent leave`)"""
@@ -327,6 +331,7 @@ class Outcome(TypedDict, total=False):
     """warnings about the user's input"""
     unused: list[str]
     """keys that a round-based method has not used; * stands for the rest of a key"""
+    lost_machines: list[WorkerResult]
     held_out: HeldOut
     buffers: dict[str, dict[str, Any]]
     virtual_s: float
@@ -482,6 +487,8 @@ class Summary(TypedDict):
     """its name"""
     workers: list[WorkerSummary]
     """one entry for each worker"""
+    lost_machines: NotRequired[list[WorkerSummary]]
+    """with `--churn`, one such entry for each machine that was removed"""
     machines: NotRequired[list[dict[str, Any]]]
     """only on several machines, one `decent.files.machines.Machine` for each: its `name`,
     `workers`, `state` and `visits`, and its steps and speed"""

@@ -81,11 +81,11 @@ class Trainer:
         self._name = named[-1] if named else f"worker {worker}"
         self._data = worker_dataset(task, worker % workers, workers)  # a run may have grown
         self.samples = len(self._data)  # type: ignore[arg-type]
-        is_exact = _has_exact_gradients(task, workers)
-        self.batch_size = self.samples if is_exact else batch_size
+        self.is_exact = _has_exact_gradients(task, workers)
+        self.batch_size = self.samples if self.is_exact else batch_size
         self.parts = 1
         """the number of micro-batches in a batch"""
-        if recipe is not None and not is_exact:
+        if recipe is not None and not self.is_exact:
             self.parts = count_micro_batches(batch_size, recipe.micro_batch)
         self._start_batches(drawn=0)
         self._around_update = getattr(task, "around_update", nullcontext)

@@ -356,6 +356,8 @@ def describe_statuses(statuses: Sequence[Status], workers: int = 0, details: boo
     finite = [loss for loss in losses if loss is not None and math.isfinite(loss)]
     if finite:
         parts.append(f"loss {fmean(finite):.3g}")
+    if to_optimum := [*filter(None, (each.get("to_optimum") for each in alive))]:
+        parts.append(f"distance to the optimum {fmean(to_optimum):.2g}")
     if details and last and any("exchanges" in each for each in alive):
         exchanges = fmean(each.get("exchanges") or 0 for each in alive)
         sent = sum(each.get("bytes_sent") or 0 for each in statuses) / 1e6

@@ -133,7 +133,7 @@ def _last_status(worker: WorkerSummary, is_interrupted: bool) -> Status:
 
 def _details(summary: Summary, width: int) -> list[RenderableType]:
     """Return the method, a row for each worker with its exchanges, and a table of the machines."""
-    workers = known_workers(summary)
+    workers = [*known_workers(summary), *summary.get("lost_machines", [])]
     parts: list[RenderableType] = [
         Text(headline(summary), style="bold"),
         Text(describe_duration(summary) + "\n", style="dim"),
@@ -376,6 +376,9 @@ def _worker_columns(workers: list[WorkerSummary], in_pairs: bool) -> Columns:
         del columns["means"]
     if not (in_pairs or any(each["started"] or each["answered"] for each in counts)):
         del columns["started"], columns["exchanges\nanswered"], columns["skipped"]
+    elif not any(each["answered"] for each in counts):  # in gossip, both ends start
+        del columns["exchanges\nanswered"]
+        return {"exchanges" if name == "started" else name: cell for name, cell in columns.items()}
     return columns
 
 

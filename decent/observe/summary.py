@@ -162,6 +162,8 @@ def summarise(
         summary["virtual_s"] = outcome["virtual_s"]
     if "machines" in outcome:
         summary["machines"] = outcome["machines"]
+    if lost := outcome.get("lost_machines"):
+        summary["lost_machines"] = [_summarise_worker(each["id"], "", False, each) for each in lost]
     if "ideal" in outcome:
         summary["ideal"] = outcome["ideal"]
     return cast(Summary, without_non_finite(summary))
@@ -246,7 +248,7 @@ def _summarise_worker(me: int, name: str, alive: bool, result: WorkerResult) -> 
     mixed = stats.get("values_mixed")
     summary: WorkerSummary = {
         "id": me,
-        "name": name,
+        "name": result.get("name", name),
         "alive": alive,
         "ended": result.get("ended"),
         "steps": result.get("steps"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from decent.inputs.churn import Change, Churn
@@ -9,19 +10,28 @@ from decent.simulation.cluster import ABSENT, Cluster
 
 
 class ChurnReplay:
-    """Applies `churn` to a new `cluster`, until its workers have the merged model."""
+    """Applies `churn` to a new `cluster`, until its workers have the merged model.
 
-    def __init__(self, cluster: Cluster, churn: Churn) -> None:
+    `before` is called with each change.
+    """
+
+    def __init__(self, cluster: Cluster, churn: Churn, before: Callable[[Change], None]) -> None:
+        self.names = dict(enumerate(churn.names[: churn.first]))
+        """of the machines that are there, by their workers"""
+        self._before = before
         self.unused = len(churn.changes)
         self._cluster = cluster
-        for change in churn.changes:
-            cluster.at(change.at_s, partial(self._apply, change))
+        for change, name in zip(churn.changes, churn.names[churn.first :], strict=True):
+            cluster.at(change.at_s, partial(self._apply, change, name))
 
-    def _apply(self, change: Change) -> None:
+    def _apply(self, change: Change, name: str) -> None:
         if any(each.result is not None for each in self._cluster.merges.values()):
             return
         self.unused -= 1
+        self._before(change)
         if change.joins:
+            self.names[change.worker] = name
             self._cluster.rejoin(change.worker)
         else:
+            del self.names[change.worker]
             self._cluster.kill(change.worker, ABSENT)

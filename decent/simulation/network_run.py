@@ -20,7 +20,7 @@ from decent.errors import ConfigError, RuntimeFault
 from decent.files.journal import Journal
 from decent.files.records import Fault, HeldOut, Outcome, Status, WorkerResult
 from decent.files.run_folder import RunFolder, WorkerFolder
-from decent.inputs.churn import read_churn
+from decent.inputs.churn import Change, read_churn
 from decent.learning import Trainer
 from decent.learning.curve_budget import AUTO_RECORDS, affordable_points
 from decent.learning.fingerprint import declared_fingerprint
@@ -136,7 +136,37 @@ class NetworkRun(SimulatedRun):
             make=self._replace_machine,
             absent=churn.absent_at_start if churn else (),
         )
-        self._replay = ChurnReplay(self.cluster, churn) if churn else None
+        self._replay = ChurnReplay(self.cluster, churn, self._before_change) if churn else None
+        self._lost: list[WorkerResult] = []  # of the machines that were removed
+        self._at_change = Costs(0, 0, 0), (0.0, 0.0)  # in all, and for an average machine
+
+    def _before_change(self, change: Change) -> None:
+        """Keep the costs so far, because a machine is about to join or to be lost."""
+        costs = self.costs()
+        self._at_change = costs, self.per_worker(costs)
+        if not change.joins:
+            worker = self.cluster.workers[change.worker]
+            result: WorkerResult = {
+                "id": worker.me,
+                "name": self._present()[worker.me],
+                "steps": worker.run_progress.step,
+                "own_steps": worker.context.clock.steps,
+                "stats": worker.context.stats.as_dict(),
+            }
+            self._lost.append(result)
+
+    def _present(self) -> dict[int, str]:
+        """Return the names of the machines that are in the run, by their workers."""
+        if self._replay:
+            return self._replay.names
+        return {me: self.topology.name(me) for me in range(self.n)}
+
+    def per_worker(self, costs: Costs) -> tuple[float, float]:
+        """Divide the costs between two changes by the machines that were there."""
+        before, (gradients, sent) = self._at_change
+        machines = len(self._present())
+        gradients += (costs.gradients - before.gradients) / machines
+        return gradients, sent + ((costs.bytes or 0) - (before.bytes or 0)) / machines
 
     def _replace_machine(self, me: int, epoch: int, lines: int | None) -> Worker:
         """Return worker `me` on a new machine, which has nothing of the one before."""
@@ -288,14 +318,17 @@ class NetworkRun(SimulatedRun):
 
     def costs(self) -> Costs:
         """Return the costs so far; a mean over all workers is n − 1 exchanges."""
-        contexts = [worker.context for worker in self.cluster.workers.values()]
-        means = max(each.stats.means for each in contexts)
+        contexts = [self.cluster.workers[me].context for me in self._present()]
+        stats = [vars(each.stats) for each in contexts] + [each["stats"] for each in self._lost]
+        means = [each["means"] for each in stats]
+        ends = 2 if self.config.exchange.codec == "sign" else 1  # that count an exchange
         return Costs(
             time=self.cluster.now_s / self.config.simulation.step_s,
-            gradients=sum(each.clock.steps for each in contexts),
-            exchanges=sum(each.stats.started for each in contexts) + means * (self.n - 1),
+            gradients=sum(each.clock.steps for each in contexts)
+            + sum(each["own_steps"] for each in self._lost),
+            exchanges=sum(each["completed"] for each in stats) / ends + sum(means) - max(means),
             seconds=self.cluster.now_s,
-            bytes=sum(each.stats.bytes_sent for each in contexts),
+            bytes=sum(each["bytes_sent"] for each in stats),
         )
 
     def points(self) -> Tensor:
@@ -333,7 +366,10 @@ class NetworkRun(SimulatedRun):
 
     def status(self) -> list[Status]:
         """Return the present state of each worker for the live view."""
-        return [self._worker_status(me, worker) for me, worker in self.cluster.workers.items()]
+        return [
+            self._worker_status(me, self.cluster.workers[me]) | {"name": name}
+            for me, name in sorted(self._present().items())
+        ]
 
     def _worker_status(self, me: int, worker: Worker) -> Status:
         stats = worker.context.stats
@@ -359,9 +395,8 @@ class NetworkRun(SimulatedRun):
     def results(self) -> list[WorkerResult]:
         """Return the results of all workers, measured on their own models before the merge."""
         return [
-            self._write_result(me, writer)
-            for me, writer in enumerate(self.writers)
-            if self.cluster.down.get(me) != ABSENT
+            self._write_result(me, self.writers[me]) | {"name": name}
+            for me, name in sorted(self._present().items())
         ]
 
     def _write_result(self, me: int, writer: ResultWriter) -> WorkerResult:
@@ -441,6 +476,8 @@ class NetworkRun(SimulatedRun):
             if cause != ABSENT
         ]
         outcome: Outcome = {**super().details(), "faults": faults}
+        if self._lost:
+            outcome["lost_machines"] = self._lost
         if self._replay and self._replay.unused:
             outcome["notices"] = [
                 f"the run ended before the last {self._replay.unused} lines of the trace. To "

@@ -133,13 +133,20 @@ class SimulatedRun(ABC):
         """The workers that have not failed."""
         return range(self.n)
 
+    def per_worker(self, costs: Costs) -> tuple[float, float]:
+        """Return the gradients and bytes of `costs` for an average worker."""
+        workers = self.n * self.replicas
+        return costs.gradients / workers, (costs.bytes or 0) / workers
+
     def run(self, watch: Watch) -> None:
         """Simulate from the present state to the end, and write the curve."""
         self._journal = Journal(RunFolder(self.out).curve if self.out else None)
         try:
             for point in self.curve:
                 self._journal(point)
-            self.train(watch)
+            with keeping_random_states():
+                np.random.seed(self.config.seed % 2**32)  # for a user's compressor or task
+                self.train(watch)
         finally:
             self._journal.close()
 
@@ -152,14 +159,15 @@ class SimulatedRun(ABC):
         """
         started_s = time.perf_counter()
         costs = self.costs()
+        gradients, sent = self.per_worker(costs)
         point = {
             "time": costs.time,
-            "gradients": costs.gradients / (self.n * self.replicas),
+            "gradients": gradients,
             "exchanges": costs.exchanges / self.replicas,
             "virtual_seconds": costs.seconds,
         }
         if costs.bytes is not None:
-            point["bytes"] = costs.bytes / (self.n * self.replicas)
+            point["bytes"] = sent
         loss = self.loss()
         if loss is not None:
             point["loss"] = loss

@@ -6,14 +6,18 @@ import csv
 import json
 import warnings
 from pathlib import Path
+from unittest.mock import patch
 
 import pandas as pd
 import pytest
 from cli.conftest import decent
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
+import decent as library
 from decent.inputs.churn import Change, Churn, read_churn
+from decent.simulation.network import Network
+from decent.worker import Packet
 
 TRACE = (
     "5000,add,a\n5000,add,b\n"
@@ -71,6 +75,42 @@ def test_each_machine_of_a_trace_has_a_number_of_its_own(
         numbers ^= {change.worker}
         assert len(numbers) == count
     assert churn.workers == max(counts)
+
+
+@pytest.mark.parametrize("averaging", ["gossip", "all", "diloco", "local-sgd", "pairs"])
+@settings(max_examples=3, deadline=None)
+@given(st.lists(st.sampled_from("bcd"), max_size=6))
+def test_counts_add_up_to_what_the_network_has_carried(
+    tmp_path_factory: pytest.TempPathFactory, averaging: str, toggled: list[str]
+) -> None:
+    there = {"a", "b"}
+    came = ["a", "b"]
+    lines = ["0,add,a", "0,add,b"]
+    for second, name in enumerate(toggled, 1):
+        lines.append(f"{1000 * second},{'remove' if name in there else 'add'},{name}")
+        came += {name} - there
+        there ^= {name}
+    folder = tmp_path_factory.mktemp("counts")
+    (folder / "trace.csv").write_text("\n".join(lines))
+    carried = []
+    arrivals = Network.arrivals
+
+    def count(self: Network, packet: Packet, now_s: float) -> list[float]:
+        carried.append(0 if packet.payload is None else packet.payload.nbytes)
+        return arrivals(self, packet, now_s)
+
+    chosen = {"task": "consensus", "averaging": averaging, "steps": 80, "runtime.dead_s": 2}
+    chosen |= {"simulation.churn": str(folder / "trace.csv"), "simulation.records": 20}
+    with patch.object(Network, "arrivals", count):
+        run = library.run(simulate=True, out=folder / "run", settings=chosen)
+    rows = [*run.summary["workers"], *run.summary.get("lost_machines", [])]
+    rows = [each for each in rows if each["steps"] is not None]
+    assert sorted(each["name"] for each in rows) == sorted(came)
+    assert sum(each["bytes"]["sent"] for each in rows) == sum(carried)
+    curve = run.outcome["curve"]
+    for key in "bytes", "exchanges", "gradients":
+        assert [each[key] for each in curve] == sorted(each[key] for each in curve)
+    assert curve[-1]["gradients"] > 0.75 * 80
 
 
 TIMES = {

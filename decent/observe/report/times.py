@@ -122,7 +122,7 @@ def plot_time_use(runs: Runs, clock: str) -> Plot | None:
         style.finish(axes, x=f"{clock} seconds", y="worker" if len(runs) == 1 else "", legend=False)
         axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=4, columnspacing=1)
 
-    caption = "Training never waits for a peer."
+    caption = "A step includes any wait for its exchanges."
     if any(row["waiting"] for row in rows.values()):
         caption = f"Waiting: for the worker's own communicator process. {caption}"
     height = 1.4 + 0.22 * min(len(rows), MOST_LABELS)

@@ -72,7 +72,7 @@ def _summarise_waits(results: Sequence[WorkerResult]) -> Waits | None:
 
 
 def _describe_waits(waits: Waits) -> str:
-    if waits["steps"]:
+    if waits["steps"] >= 0.01:
         return (
             f"{100 * waits['steps']:.0f} % of the steps waited for other workers, which added "
             f"{100 * waits['time']:.0f} % to their time (exchange.wait)"
@@ -145,14 +145,15 @@ def describe_account(summary: Summary) -> str:
         )
     counted = account["samples_left_out"]
     is_gossip = summary["averaging"] == "gossip"
-    if counted and (lines or is_gossip or counted["share"] > MUCH_LEFT_OUT):
+    if counted and counted["share"] >= (0.0005 if lines or is_gossip else MUCH_LEFT_OUT):
         since = f" from step {counted['first_step']} on" if counted["first_step"] > 1 else ""
         lines.append(f"samples left out{since}: {100 * counted['share']:.1f} %")
     for worker, share in account["slowed_by"].items() if lines else ():
         lines.append(f"the others waited {100 * share:.0f} % of their time for worker {worker}")
-    ends = [each["exchanges"]["completed"] or 0 for each in summary["workers"] if each["exchanges"]]
+    everyone = [*summary["workers"], *summary.get("lost_machines", [])]
+    ends = [each["exchanges"]["completed"] or 0 for each in everyone if each["exchanges"]]
     if is_gossip and len(ends) > 1:
-        sent = sum(each["bytes"]["sent"] or 0 for each in summary["workers"])
+        sent = sum(each["bytes"]["sent"] or 0 for each in everyone)
         lines.append(
             f"on average, a worker made {format_count(round(sum(ends) / len(ends)), 'exchange')} "
             f"and sent {decimal(round(sent / len(ends)))}"
@@ -163,8 +164,9 @@ def describe_account(summary: Summary) -> str:
             f"{100 * share:.0f} % of the exchanges were in low-rank factors of {bits:.2g} bits per "
             "value, because signs would have taken too long"
         )
-    if "waits" in account and (account["waits"]["steps"] or account["waits"]["expected"] < 1):
-        lines.append(_describe_waits(account["waits"]))
+    waits = account.get("waits")
+    if waits and (waits["steps"] >= 0.01 or 0.01 <= waits["expected"] < 1):
+        lines.append(_describe_waits(waits))
     if "means" in account and summary["averaging"] in BLOCKING:
         done, due = account["means"]
         lines.append(f"means before the merge: {done} completed, {due} scheduled")

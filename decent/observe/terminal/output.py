@@ -77,7 +77,7 @@ class WorkerOutput:
                     lines += log.screen.open_lines
                     log.screen = Screen()
                 if lines:  # as segments, so that rich leaves long lines and tabs as they are
-                    text = Text("\n").join(self._prefix(me) + line for line in lines)
+                    text = Text("\n").join(self._numbered(me, line) for line in lines)
                     self._console.print(Segments(text.render(self._console, "\n")), crop=False)
 
     @property
@@ -101,6 +101,9 @@ class WorkerOutput:
             yield
         finally:
             os.environ.pop(TERMINAL_VARIABLE, None)
+
+    def _numbered(self, me: int, line: Text) -> Text:
+        return line if line.plain.startswith(f"worker {me}:") else self._prefix(me) + line
 
     def _prefix(self, me: int) -> Text:
         return Text.assemble((f"{me} ", "dim")) if self._is_numbered else Text()

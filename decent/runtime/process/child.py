@@ -64,6 +64,8 @@ LOG_LOCK_S = 30.0
 """how long to wait for an earlier process of this worker to end"""
 NO_PROCESS_GROUP = "MASTER_ADDR expected", "process group has not been initialized"
 """parts of torch's errors in a script that takes this run for one of torchrun"""
+SHOWN_EVERY = 10
+"""steps between two distances to the optimum in the live view"""
 
 
 def run(here: World) -> int:
@@ -194,6 +196,8 @@ def _local_steps(
             loss = trainer.step()
             gossip.step(loss=loss)
             curve.after_step(gossip.steps, loss)
+            if trainer.is_exact and step % SHOWN_EVERY == 0:
+                gossip.show_distance(trainer.evaluate().get("distance"))
             timer.wait_after(gossip.steps)
         yield gossip, curve
 

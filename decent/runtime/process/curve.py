@@ -67,7 +67,12 @@ class MeasuredGossip(Gossip):
         """Return this worker's share of all exchanges; a mean over n workers is n − 1 of them."""
         counters: Mapping[str, Any] = self._session.status()
         share_of_mean = 1 - 1 / self.topology.n
-        return float(counters.get("started", 0) + counters.get("means", 0) * share_of_mean)
+        ends = 2 if self._state.settings.method.names["codec"] == "sign" else 1  # that count one
+        return float(counters.get("completed", 0) / ends + counters.get("means", 0) * share_of_mean)
+
+    def show_distance(self, distance: float | None) -> None:
+        """Show the squared distance to the optimum, because the loss does not fall to 0."""
+        self._reporter.status["to_optimum"] = distance
 
     def uncounted_mean(self, vector: Vector, weight: float) -> Vector:
         """Return a `mean` that does not count as traffic of the run. No later one counts either."""
