@@ -1,4 +1,4 @@
-"""Choose the code of an edge: signs, or factors with as many bits as its link carries soon.
+"""Choose the code of an edge: signs, or factors with as many bits as its link carries in a step.
 
 All follows from the time that one round in signs would take on the link. Factors are sent if the
 steps, the schedule and the round trip allow two rounds in that time, and the processor is fast
@@ -12,8 +12,6 @@ from collections import deque
 
 from decent.worker.context import Context
 
-STEPS = 4
-"""between two exchanges of a value in factors, over all edges of a worker"""
 ROUND_TRIPS = 4
 """that a round takes at the least"""
 FIRST_BITS = 0.05
@@ -82,9 +80,8 @@ def bits_of_factors(
 
     costs = limits.costs
     scale = edges * values / limits.effort
-    round_s = max(least_s, STEPS * edges * step_s)
-    bits = min(MOST_BITS, round_s / in_signs_s)
-    if scale * costs.in_factors_s(bits) > round_s:  # the processor sets the pace
+    bits = min(MOST_BITS, least_s / in_signs_s)
+    if scale * costs.in_factors_s(bits) > least_s:  # the processor sets the pace
         cheap = RANK_WORK * costs.factors_s / costs.factor_bit_s
         bits = min(cheap, MOST_BITS, scale * costs.in_factors_s(cheap) / in_signs_s)
     bits = max(LEAST_BITS, bits)
