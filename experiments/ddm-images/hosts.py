@@ -1,6 +1,7 @@
 """Run `decent experts run --hosts` on four emulated hosts, and count their bytes. This needs root.
 
     python experiments/ddm-images/hosts.py
+    python experiments/ddm-images/hosts.py --slow    with slow links, and with a firewall
 
 Each host is a network namespace with an ssh server and a home folder of its own, and lacks the
 data. The command runs in a fifth. In the second run, one host loses power in each phase.
@@ -17,6 +18,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import chdir, suppress
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -44,6 +46,9 @@ expert.steps = 2000
 router.steps = 300
 sampling.preview_every = 0
 """
+SLOW_SETTINGS = "common.steps=300", "partition.experts=3", "expert.steps=8000"
+SLOW_MBPS = 1.0
+PORT = 29_400
 CHECKPOINT = "workers/0/checkpoints/*.pt.xxh3"
 
 
@@ -89,7 +94,7 @@ def switch_off(bed: Testbed, host: str) -> None:
             os.kill(int(pid), signal.SIGKILL)
 
 
-def start_command(bed: Testbed, folder: Path) -> subprocess.Popen[str]:
+def start_command(bed: Testbed, folder: Path, *words: str) -> subprocess.Popen[str]:
     digits = load_digits()
     np.savez(folder / "digits.npz", x=digits.images[:, None], labels=digits.target)
     (folder / "job.toml").write_text(SETTINGS)
@@ -97,7 +102,14 @@ def start_command(bed: Testbed, folder: Path) -> subprocess.Popen[str]:
     environment = os.environ | {"DECENT_SSH": f"ssh -F {folder}/client"}
     with (folder / "log").open("w") as log:
         options = {"cwd": folder, "env": environment, "stdout": log, "stderr": log}
-        return bed.start(len(HOSTS), [*command, "--hosts", ",".join(HOSTS)], **options)
+        return bed.start(len(HOSTS), [*command, *words, "--hosts", ",".join(HOSTS)], **options)
+
+
+def wait_during(process: subprocess.Popen[str], log: Path, happened: Callable[[], object]) -> None:
+    while not happened():
+        if process.poll() is not None:
+            raise click.ClickException(f"the command has ended early:\n{log.read_text()}")
+        time.sleep(0.1)
 
 
 def run_job(bed: Testbed, folder: Path, loses_hosts: bool) -> Row:
@@ -107,12 +119,7 @@ def run_job(bed: Testbed, folder: Path, loses_hosts: bool) -> Row:
     begun_s = time.monotonic()
     process = start_command(bed, folder)
 
-    def wait_until(has_happened: Callable[[], object]) -> None:
-        while not has_happened():
-            if process.poll() is not None:
-                raise click.ClickException(f"the command has ended early:\n{log.read_text()}")
-            time.sleep(0.1)
-
+    wait_until = partial(wait_during, process, log)
     if loses_hosts:
         wait_until(lambda: any(folder.glob(f"a/.decent/experts/*/common-*/{CHECKPOINT}")))
         switch_off(bed, "a")
@@ -141,5 +148,54 @@ def measure(loses_hosts: bool) -> Row:
         return run_job(bed, Path(folder), loses_hosts)
 
 
+def run_on_slow_links(bed: Testbed, folder: Path) -> Row:
+    """Fail at a firewall, then use its open port, and lose the host of an expert."""
+    log = folder / "log"
+    start_servers(bed, folder)
+    rules = [
+        "add table ip firewall",
+        "add chain ip firewall arrivals { type filter hook input priority 0; }",
+        f"add rule ip firewall arrivals iifname eth0 tcp dport {PORT + 1}-29999 drop",
+    ]
+    run_tool(f"ip netns exec {bed.names[0]} nft -f -", rules)
+    words = [word for each in SLOW_SETTINGS for word in ("--set", each)]
+    code = start_command(bed, folder, *words).wait()
+    refusal = " ".join(log.read_text().partition("error: ")[2].split())
+
+    process = start_command(bed, folder, *words, "--rendezvous", f"{bed.addresses[0]}:{PORT}")
+    arrived = partial(folder.glob, f"ensemble/training/expert_0/{CHECKPOINT}")
+    wait_during(process, log, lambda: any(arrived()))
+    host = re.findall(r"(\w) trains expert_0", log.read_text())[0]
+    switch_off(bed, host)
+    theirs = sorted(
+        folder.glob(f"{host}/.decent/experts/*/ensemble/training/expert_0/{CHECKPOINT}")
+    )
+    interval_s = theirs[-1].stat().st_mtime - theirs[-2].stat().st_mtime
+    checkpoint = max(arrived()).with_suffix("")
+    copy_s = 8e-6 * checkpoint.stat().st_size / SLOW_MBPS
+    if process.wait():
+        raise click.ClickException(f"the command has failed:\n{log.read_text()}")
+    click.echo(f"{refusal}\n{log.read_text()}", err=True)
+    with chdir(folder):
+        [scores] = evaluate(Path("ensemble"), ["nucleus:0.9"])["rows"]
+    return {
+        "firewall is named": code == 1 and "--rendezvous" in refusal,
+        "intervals for a copy": round(copy_s / interval_s, 1),
+        "continued from a checkpoint": "continues expert_0" in log.read_text(),
+        "fragments left": len([*folder.glob("ensemble/**/*.arriving")]),
+        "loss": scores["mean"],
+    }
+
+
+@click.command(help=__doc__.partition("\n")[0])
+@click.option("--slow", is_flag=True, help="Use slow links and a firewall.")
+def main(slow: bool) -> None:
+    if not slow:
+        store_rows(HERE, "hosts", map(measure, (False, True)))
+        return
+    with TemporaryDirectory() as folder, uplinks.emulate(len(HOSTS) + 1, Uplink(SLOW_MBPS)) as bed:
+        store_rows(HERE, "slow_hosts", [run_on_slow_links(bed, Path(folder))])
+
+
 if __name__ == "__main__":
-    store_rows(HERE, "hosts", map(measure, (False, True)))
+    main()
