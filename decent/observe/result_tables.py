@@ -376,7 +376,8 @@ def _worker_columns(workers: list[WorkerSummary], in_pairs: bool) -> Columns:
         del columns["means"]
     if not (in_pairs or any(each["started"] or each["answered"] for each in counts)):
         del columns["started"], columns["exchanges\nanswered"], columns["skipped"]
-    elif not any(each["answered"] for each in counts):  # in gossip, both ends start
+    elif any(k["started"] for k in counts) and not any(k["answered"] for k in counts):
+        # In gossip, both ends start an exchange.
         del columns["exchanges\nanswered"]
         return {"exchanges" if name == "started" else name: cell for name, cell in columns.items()}
     return columns

@@ -90,10 +90,11 @@ class Child:
     def kill(self) -> None:
         """End the process at once, with all processes that it has started."""
         if self.exitcode is None:
-            _kill_with_descendants(self.pid)
+            kill_with_descendants(self.pid)
 
 
-def _kill_with_descendants(pid: int) -> None:
+def kill_with_descendants(pid: int) -> None:
+    """End a process at once, with all processes that it has started."""
     if sys.platform == "win32":
         import psutil
 

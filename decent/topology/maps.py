@@ -8,6 +8,7 @@ import warnings
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+from decent.compat.topology import UNITS as FORMAT_1
 from decent.errors import InputWarning
 from decent.inputs.tables.units import unit_in
 from decent.topology.tables.cells import number
@@ -31,7 +32,7 @@ def with_round_trips(graph: networkx.Graph, of_file: Latencies | None) -> networ
     """Return `graph` with "round_trip_ms" in place of an attribute such as "latency"."""
     keys = dict.fromkeys(str(key) for *_, link in graph.edges(data=True) for key in link)
     key, latencies = find_column([*keys], of_file)
-    if latencies is None:
+    if latencies is None or keys.keys() & FORMAT_1:  # whose upgrade knows their meaning
         return graph
     converted = graph.copy()
     for a, b, link in converted.edges(data=True):

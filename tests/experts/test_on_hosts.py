@@ -25,8 +25,10 @@ from decent.errors import RuntimeFault
 from decent.experts.folder import store
 from decent.experts.launch.common_run import common_run
 from decent.experts.launch.mirror import PIECE_BYTES, LocalFiles, mirror
+from decent.experts.launch.remote_host import HostLost, RemoteHost
 from decent.experts.model import settings
 from decent.files.digests import check_digest, remove_with_digest, writing_in_place
+from decent.inputs.host_list import Host
 
 SSH = """#!/bin/sh
 [ $1 = -G ] && echo hostname 127.0.0.1 && exit
@@ -208,6 +210,19 @@ def test_a_copy_goes_on_after_what_has_arrived_if_that_is_right(
     mirror(host, here, ["data"])
     assert host.made - 1 == reads
     assert (here.folder / "data").read_bytes() == b"a" * 3 * PIECE_BYTES
+
+
+@pytest.mark.real
+def test_an_agent_ends_the_one_whose_connection_has_broken(start: Start) -> None:
+    agents = []
+    for _ in range(2):
+        agents.append(RemoteHost(Host("a", 1), "job"))
+        agents[-1].wait_for_agent()
+        assert agents[-1].names("nothing") == []
+    with pytest.raises(HostLost):
+        agents[0].version()
+    for each in agents:
+        each.close()
 
 
 @pytest.mark.real

@@ -79,7 +79,7 @@ class InRows(Logistic):
 
 @pytest.mark.parametrize("method", ["ideal", "network"])
 def test_dadao_reaches_the_optimum_with_a_data_set_of_rows(tmp_path: Path, method: str) -> None:
-    summary = simulate("logistic", tmp_path, workers=3, task=InRows(), method=method, steps=150)
+    summary = simulate("logistic", tmp_path, workers=3, task=InRows(), method=method, steps=250)
     assert summary["local_mean"]["distance"] < 1e-5
 
 

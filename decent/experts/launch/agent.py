@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import signal
 import socket
 import subprocess
 import sys
@@ -31,6 +30,7 @@ from decent.files.writing import folder_lock, is_locked, read_json
 from decent.launcher import hosts
 from decent.launcher.servers import accepts_connections
 from decent.model.devices import find_devices
+from decent.system.children import kill_with_descendants
 from decent.transport.versions import OWN
 
 HOME = ".decent/experts"
@@ -149,7 +149,7 @@ def serve(job: str) -> None:
     os.chdir(home)
     if is_locked(home):  # by an agent whose connection has broken without a word
         with suppress(OSError, ValueError):
-            os.kill(int(Path("pid").read_text()), signal.SIGKILL)
+            kill_with_descendants(int(Path("pid").read_text()))
     agent = Agent()
     with folder_lock(home, wait=True), suppress(EOFError, BrokenPipeError):
         Path("pid").write_text(str(os.getpid()))

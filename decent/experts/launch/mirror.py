@@ -52,7 +52,8 @@ class LocalFiles:
         return arrivals.digest_of_first(self._held[name], count)
 
     def read(self, name: str, offset: int) -> bytes:
-        return os.pread(self._held[name].fileno(), PIECE_BYTES, offset)
+        self._held[name].seek(offset)
+        return self._held[name].read(PIECE_BYTES)
 
     def release(self, names: list[str]) -> None:
         for name in names:

@@ -8,7 +8,9 @@ from typing import NamedTuple
 
 from decent.inputs.tables.units import UNITS_MS, unit_in, words_in
 
-WORDS = re.compile(r"\b(laten[cz]\w*|delays?|rtts?|(cloud)?pings?|round ?trips?|ms|milliseconds)\b")
+WORDS = re.compile(
+    r"\b(laten[cz]\w*|(delay|rtt|ping|cloudping)(s|ms)?|round ?trips?|ms|milliseconds)\b"
+)
 RATES = re.compile("weight|rate|adj|mixing", re.IGNORECASE)
 """what says that numbers are no latencies"""
 ASSUMED = (
