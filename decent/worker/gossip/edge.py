@@ -242,7 +242,7 @@ class EdgeModel:
             return None
         blocks = self._blocks(piece)
         encoded = factors.encode(changes.values, blocks, bits, RESOLUTION)
-        if encoded is None or 8 * encoded[0].size > changes.values.size:
+        if encoded is None or encoded[0].size > dense.payload_bytes(changes.values.size, 1):
             return None  # signs are smaller, as for a piece with only biases
         payload, removed = encoded
         left = min(1.0, max(0.0, 1 - removed / changes.norm**2))
