@@ -1,7 +1,6 @@
 """Compare the methods on uplinks of 0.03 bits, with a pretrained model, in virtual time.
 
     python experiments/methods/slow_links.py slow      four workers and all rivals, on three seeds
-    python experiments/methods/slow_links.py rate      gossip with its own search
     python experiments/methods/slow_links.py busy      both codes, if the processor sets the pace
     python experiments/methods/slow_links.py others    2 and 8 workers, and a longer training
 
@@ -14,7 +13,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import astuple, replace
-from functools import partial
 from pathlib import Path
 from statistics import stdev
 from typing import Any
@@ -47,7 +45,6 @@ SEARCHES: dict[str, dict[str, Sequence[float]]] = {
     "SparseLoCo": {"outer": (0.125, 0.18, 0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0), "rate": RATES},
     "PowerSGD": {"rank": (1, 2, 4), "rate": RATES},
 }
-OWN_RATE = "gossip, own rate"
 BERT_BITS = 0.017
 """of BERT-base behind 20 Mbit/s, at steps of 0.093 s"""
 OWN: dict[str, tuple[list[str], dict[str, Any]]] = {
@@ -72,8 +69,8 @@ class SlowTrainings(Trainings):
     def result(self, contender: str, choice: Choice, seed: int) -> Result:
         options = dict(choice)
         given = self.cell, self.cell.lr * options.pop("rate"), seed
-        if contender in OWN or contender == OWN_RATE:
-            words, limits = OWN.get(contender, OWN["gossip"])
+        if contender in OWN:
+            words, limits = OWN[contender]
             return Result(*self.once(together, *given, words, **limits))
         if contender == "Streaming DiLoCo":
             ending = int(options.pop("last_mean"))
@@ -100,9 +97,7 @@ class SlowTrainings(Trainings):
 
 def trainings_of(cell: Cell) -> SlowTrainings:
     kept = KeptResults("runs/slow-links-so-far.jsonl")
-    return SlowTrainings(
-        cell, kept, digest_experiment(HERE), SEARCHES | {OWN_RATE: {"rate": RATES}}
-    )
+    return SlowTrainings(cell, kept, digest_experiment(HERE), SEARCHES)
 
 
 def on_busy_processors() -> Iterator[Row]:
@@ -131,13 +126,14 @@ def with_other_sizes() -> Iterator[Row]:
             yield {"workers": workers, "steps": steps} | trainings.row(contender, SEEDS[:1])
 
 
-def compare(*contenders: str) -> Iterator[Row]:
-    return (trainings_of(CELL).row(each, SEEDS) for each in dict.fromkeys(contenders))
+def compare() -> Iterator[Row]:
+    return (
+        trainings_of(CELL).row(each, SEEDS) for each in dict.fromkeys(["alone", *OWN, *SEARCHES])
+    )
 
 
 PARTS: dict[str, Callable[[], Iterator[Row]]] = {
-    "slow": partial(compare, "alone", *OWN, *SEARCHES),
-    "rate": partial(compare, OWN_RATE),
+    "slow": compare,
     "busy": on_busy_processors,
     "others": with_other_sizes,
 }
