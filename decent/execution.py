@@ -97,8 +97,8 @@ class Plan:
     def title_with(self, method: MethodNames) -> str:
         """Describe the run and its averaging `method` in one line, for the start of the output."""
         workers = observe.format_count(self.topology.n, "worker")
-        if self.config.can_grow:
-            workers = "workers may join"
+        if self.config.can_grow and self.config.runtime.min_workers == 1:
+            workers = "any number of workers"
         how = observe.describe_method(method)
         return f"{self.name} · {workers} (graph: {method['graph']}) · {how}"
 

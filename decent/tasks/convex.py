@@ -90,7 +90,7 @@ class ConvexTask(Options, ABC):
     l2: float
     start: Literal["normal", "zeros"]
     seed: int
-    file: str
+    file: str = ""
 
     _workers = 0  # set by the first call of data() or objective()
     _problem: Convex | None = None

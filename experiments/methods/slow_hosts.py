@@ -26,7 +26,7 @@ sys.path[0] = str(HERE.parent)
 
 from methods.encoder_script import BATCH  # noqa: E402
 from race import uplinks  # noqa: E402
-from race.cells import HEADER_BYTES, Uplink  # noqa: E402
+from race.cells import Uplink  # noqa: E402
 from stored_tables import Row, store_rows  # noqa: E402
 
 SCRIPT = HERE / "encoder_script.py"
@@ -58,7 +58,7 @@ def on_hosts(name: str, source: Path, home: Path) -> Row:
         "DECENT_NO_DISCOVERY": "1",
         "DECENT_TOKEN": secrets.token_hex(16),
     }
-    link = Uplink(BITS * VALUES / STEP_S / 1e6, free_bytes=HEADER_BYTES)
+    link = Uplink(BITS * VALUES / STEP_S / 1e6)  # no free bytes, with which a relay has no limit
     with uplinks.emulate(HOSTS, link) as bed:
         start_s = time.monotonic()
         processes = []
