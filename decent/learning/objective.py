@@ -48,7 +48,7 @@ class Objective(ABC):
 
     @property
     def has_exact_gradients(self) -> bool:
-        """Whether this is a convex problem whose gradients use all of a worker's data."""
+        """True for a convex problem that draws no samples: each step uses all local data."""
         return hasattr(self, "mu") and type(self).draw is Objective.draw
 
     def draw(self, workers: Tensor) -> Tensor:

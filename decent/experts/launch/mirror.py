@@ -87,7 +87,10 @@ def newest_checkpoint(names: Iterable[str]) -> list[str]:
 
 
 def mirror(source: Files, target: Files, paths: Iterable[str]) -> None:
-    """Make these files and folders of `target` as they are in `source`, but for old checkpoints."""
+    """Copy these files and folders from `source` to `target`, and delete others in them there.
+
+    Of a training's checkpoints, only the newest is copied.
+    """
     for below in paths:
         names = [k for k in source.names(below) if Path(k).is_relative_to(below)]
         wanted = [k for k in names if Path(k).parent.name != CHECKPOINTS]

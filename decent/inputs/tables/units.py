@@ -21,12 +21,12 @@ def words_in(heading: str) -> list[str]:
 
 
 def unit_in(heading: str, longest_ms: float = UNITS_MS["h"]) -> str | None:
-    """Return the key of `UNITS_MS` that a heading has in brackets, after "in", or at its end."""
+    """Return the unit in a heading. A short one must be in brackets, after "in", or at the end."""
     words = words_in(heading)
     bracketed = re.findall(r"[(\[](\w+)[)\]]", heading.casefold())
     after_in = re.findall(r"\bin (\w+)", " ".join(words))
-    long_names = [each for each in words if len(each) > 4]
-    for unit in (*bracketed, *after_in, *words[-1:], *long_names):
+    spelled_out = [each for each in words if len(each) > 4]  # such as "seconds", in any place
+    for unit in (*bracketed, *after_in, *words[-1:], *spelled_out):
         is_country = unit == "us" and "US" in heading
         if 0 < UNITS_MS.get(unit, 0) <= longest_ms and not is_country:
             return unit

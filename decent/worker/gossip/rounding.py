@@ -59,7 +59,7 @@ class GridEncoding(Encoding, ABC):
 
     @property
     def _packs(self) -> bool:
-        """Whether to pack two small numbers into a byte, which deflate compresses better."""
+        """True if numbers below 16 are stored two to a byte. Deflate then needs fewer bits."""
         return True
 
     def _on_other_z(self, peer: int) -> None:
