@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from decent.runtime.communicator.search import (
     AGAIN_S,
+    ANSWERED_S,
     CONNECTED_S,
     ROUNDS,
     TRY_S,
@@ -90,6 +91,28 @@ def test_a_peer_that_answers_is_left_alone(silences_s: list[float]) -> None:
         if again is not None:
             return
         now_s += silence_s
+
+
+@given(st.lists(st.floats(0, ANSWERED_S - 0.01), min_size=1, max_size=30))
+def test_a_peer_that_has_connected_to_us_is_left_alone_while_a_queue_fills(
+    silences_s: list[float],
+) -> None:
+    search = RouteSearch()
+    routes = [WAIT, Route("own"), Route("relay", relayed=True)]
+    search.next_route(0.0, routes, connected=False)
+    for now_s, silence_s in zip(itertools.accumulate([0.0, *silences_s]), silences_s, strict=False):
+        search.on_answer(now_s)
+        assert search.next_route(now_s + silence_s, routes, connected=False) is None
+
+
+@given(st.floats(0, 100))
+def test_a_direct_route_gets_the_time_for_its_handshake(round_trip_s: float) -> None:
+    search = RouteSearch()
+    routes = [Route("own"), Route("relay", relayed=True)]
+    search.next_route(0.0, routes, connected=False)
+    handshake_s = min(4 * round_trip_s, CONNECTED_S - TICK_S)
+    assert search.next_route(handshake_s, routes, False, round_trip_s) is None
+    assert search.next_route(CONNECTED_S, routes, False, round_trip_s) == routes[1]
 
 
 def test_the_search_slows_down() -> None:

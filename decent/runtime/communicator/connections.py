@@ -38,6 +38,8 @@ FEW_PEERS = 4
 REPEATS = 6
 """after so many payloads in vain, some 20 s, another connection is tried, even if signs of life
 arrive"""
+CHUNK_ROUND_TRIPS = 40
+"""On a full link, TCP may need so many round trips for a chunk. They are added to that time."""
 MORE_REPEATS = 2
 """further lost payloads after which the next connection is given up too"""
 RELAY_S = 300.0
@@ -197,7 +199,7 @@ class Connections:
             self._busy_s.pop(peer.id, None)
             search = self._searches[peer.id]
             search.on_answer(now_s)
-            if peer.round_trip.repeats >= REPEATS:
+            if peer.round_trip.repeats >= REPEATS + self._repeats_in_queue(peer):
                 return self._switch_to_relay(worker, peer, now_s)
             return search.start_again(now_s) and self.dial(worker, peer.id, now_s)
         excuse = ConnectionEvent(peer.id, "excused", silence_s=min(passed_s, 2 * CHECK_S))
@@ -210,6 +212,11 @@ class Connections:
                 now_s
             )  # keep the route: it works when the relay is back
         return self.dial(worker, peer.id, now_s)
+
+    def _repeats_in_queue(self, peer: Peer) -> int:
+        """Return how often a payload may be overdue only because the link to `peer` is full."""
+        chunk_s = CHUNK_ROUND_TRIPS * (peer.pulse.mean_s or 0.0)
+        return int(chunk_s / self._spec.settings.limits.retry_most_s)
 
     def _is_busy_local_peer(self, peer: Peer) -> bool:
         """Return whether a silent peer is a live process on this machine, and so probably busy."""
@@ -236,7 +243,10 @@ class Connections:
     def dial(self, worker: Worker, peer: int, now_s: float) -> bool:
         """Try the next route to a peer, if it is time. Return whether there is a new connection."""
         connected = self._sockets.has_connected(peer)
-        route = self._searches[peer].next_route(now_s, self._routes_to(peer), connected)
+        known = worker.peers.get(peer)
+        round_trip_s = (known.pulse.mean_s or 0.0) if known else 0.0
+        search = self._searches[peer]
+        route = search.next_route(now_s, self._routes_to(peer), connected, round_trip_s)
         return route is not None and bool(route.address) and self._connect(worker, peer, route)
 
     def _connect(self, worker: Worker, peer: int, route: Route) -> bool:

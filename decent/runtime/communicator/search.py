@@ -17,6 +17,10 @@ TRY_S = 1.5
 """how long an address is tried that accepts no connection. Doubles after each round"""
 CONNECTED_S = 10.0
 """how long an address is tried that accepts connections: a busy peer may be slow to answer"""
+ANSWERED_S = 6.0
+"""A peer's route is kept for this long after its last answer, because a link's queue may fill."""
+ROUND_TRIPS = 5
+"""A new connection needs so many round trips, which take seconds on a full link."""
 AGAIN_S = 300.0
 """how long a peer is reached through a relay before the other routes are tried again. Doubles each
 time"""
@@ -40,6 +44,7 @@ class RouteSearch:
     route: Route | None = None
     """the latest one that was tried"""
     _since_s: float = -math.inf
+    _answered_s: float = -math.inf
     _rounds: int = 0
     _again_at_s: float = math.inf
     _relays: int = 0
@@ -47,6 +52,7 @@ class RouteSearch:
     def on_answer(self, now_s: float) -> None:
         """Note that the peer answers."""
         self._since_s = now_s
+        self._answered_s = now_s
         self._rounds = 0
 
     def next_relayed_route(self, now_s: float, routes: Sequence[Route]) -> Route | None:
@@ -68,19 +74,21 @@ class RouteSearch:
         self.route = None
         return True
 
-    def next_route(self, now_s: float, routes: Sequence[Route], connected: bool) -> Route | None:
+    def next_route(
+        self, now_s: float, routes: Sequence[Route], connected: bool, round_trip_s: float = 0.0
+    ) -> Route | None:
         """Return the route to try now, or None while the present one needs more time.
 
-        `connected` tells whether the present one has accepted a connection.
+        `connected` tells whether the present one has accepted a connection. `round_trip_s` is that
+        of the latest heartbeats.
         """
         if not routes:
             return None
         position = 0
         if self.route in routes:
-            patience_s = TRY_S * 2 ** min(self._rounds, ROUNDS)
-            if connected:
-                patience_s = max(patience_s, CONNECTED_S)
-            if now_s < self._since_s + patience_s:
+            least_s = CONNECTED_S if connected else min(CONNECTED_S, ROUND_TRIPS * round_trip_s)
+            patience_s = max(least_s, TRY_S * 2 ** min(self._rounds, ROUNDS))
+            if now_s < max(self._since_s + patience_s, self._answered_s + ANSWERED_S):
                 return None
             position = (routes.index(self.route) + 1) % len(routes)
             if position == 0:
