@@ -4,6 +4,9 @@
 
 The script is unchanged, and its steps sleep. It runs alone, with gossip of the release 0.8.0, and
 with gossip of this commit. The rows replace the table in the README.
+
+`exchange.bandwidth` limits the payloads. A limit in the kernel would not scale: heartbeats and
+statuses would take half of so thin a link, and next to nothing of a real one.
 """
 
 from __future__ import annotations
@@ -50,6 +53,7 @@ def on_hosts(name: str, source: Path, home: Path) -> Row:
     folders = [home / f"host-{me}" for me in range(HOSTS)]
     command = [sys.executable, "-m", "decent", "worker", "--place", "{me}", "-n", "{n}"]
     command += ["--rendezvous", f"{{first}}:{uplinks.RENDEZVOUS_PORT}", "--averaging", "gossip"]
+    command += ["--set", f"exchange.bandwidth={BITS * VALUES / STEP_S / 1e3:.0f}kbit"]
     command += ["-o", "run", str(SCRIPT), str(STEPS), str(SAMPLE_S)]
     environment = os.environ | {
         "PYTHONPATH": str(source),
@@ -58,8 +62,7 @@ def on_hosts(name: str, source: Path, home: Path) -> Row:
         "DECENT_NO_DISCOVERY": "1",
         "DECENT_TOKEN": secrets.token_hex(16),
     }
-    link = Uplink(BITS * VALUES / STEP_S / 1e6)  # no free bytes, with which a relay has no limit
-    with uplinks.emulate(HOSTS, link) as bed:
+    with uplinks.emulate(HOSTS, Uplink(1000)) as bed:
         start_s = time.monotonic()
         processes = []
         for me, folder in enumerate(folders):
