@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import heapq
 import math
-import re
 import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -24,7 +23,7 @@ from decent.inputs.tables.lines import numbered_lines
 from decent.inputs.tables.notes import BadLine, Notes
 from decent.inputs.tables.records import QUOTED, Record, Splitter
 from decent.inputs.tables.units import UNITS_MS, unit_in, words_in
-from decent.inputs.tables.values import column_name
+from decent.inputs.tables.values import THOUSANDS, column_name
 
 MAX_BYTES = 16 * limits.MIB
 MOST_MACHINES = 65_535
@@ -32,7 +31,6 @@ FORMAT = "write milliseconds, add or remove, and a name on each line, such as 60
 EVENTS = "add", "remove"
 TIMES = {"time", "timestamp", "t", "at", "when", "date", "elapsed"}
 NAMES = {"name", "machine", "node", "host", "hostname", "worker", "instance"}
-THOUSANDS = re.compile(r"[1-9]\d{0,2}[.,]\d{3}")
 
 
 class Change(NamedTuple):

@@ -12,6 +12,8 @@ NO = {"false", "f", "no", "n", "off", "falsch", "faux", "falso", "onwaar", "ло
 YES = {"true", "t", "yes", "y", "on", "wahr", "vrai", "verdadero", "verdadeiro", "vero", "waar"}
 YES |= {"истина"}
 """spreadsheets write these words in the user's language"""
+THOUSANDS = re.compile(r"[1-9]\d{0,2}[.,]\d{3}")
+"""a number whose mark may separate either thousands or decimals"""
 DEEPEST = 100
 """the most levels of a list or dictionary in Python's notation"""
 ESCAPE = r"""\\(?:[\\'"abfnrtv]|x[0-9a-f]{2}|u[0-9a-f]{4}|U000[0-9a-f]{5}|U0010[0-9a-f]{4})"""

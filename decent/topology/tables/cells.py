@@ -12,6 +12,7 @@ import numpy as np
 
 from decent.errors import TopologyError
 from decent.files.text_files import normalise_text
+from decent.inputs.tables.values import THOUSANDS
 
 FORMS = (
     "write two names and an optional weight on each line, or a square matrix; the name of an "
@@ -22,7 +23,6 @@ QUOTED = r'"(?:[^"]|"")*+"'
 ENCLOSED = re.compile(f"{QUOTED}|{TUPLE}")
 """a part of a line in which delimiters do not count"""
 NUMBER = re.compile(r"[+-]?(?:\d++(?:[.,]\d*+)?|[.,]\d++)(?:e[+-]?\d++)?", re.IGNORECASE)
-THOUSANDS = re.compile(r"[1-9]\d{0,2}[.,]\d{3}")
 COMMENT = re.compile(r"(?:^|\s)#(?:\s|$)")
 """the start of a comment after data; worker#1 is a name"""
 
