@@ -274,10 +274,16 @@ def _write_file(
     from decent.experts.output.usage import ExpertUsage
     from decent.files.writing import write_atomic
     from decent.observe.console import make_console
+    from decent.runtime.shared.waiting import format_duration
 
     pipeline = drawing.pipeline
     start_s = time.perf_counter()
     with observe.progress_line(make_console(stderr=True)) as tell:
+
+        def show_progress(done: int, total: int) -> None:
+            left_s = (time.perf_counter() - start_s) * (total - done) / max(1, done)
+            tell(f"drawing {count:,} samples: {done / total:.0%}, {format_duration(left_s)} left")
+
         usage = None
         if report and isinstance(drawing.model, Ensemble):
             usage = ExpertUsage(drawing.model, count)
@@ -285,7 +291,7 @@ def _write_file(
             (count, *pipeline.latent.shape),
             condition=drawing.condition,
             batch=batch,
-            on_step=lambda done, total: tell(f"drawing: {done / total:.0%}"),
+            on_step=show_progress,
         )
     metadata = {"ensemble": str(folder), **drawing.facts, **drawn.metadata}
     x = pipeline.latent.decode(drawn.x)

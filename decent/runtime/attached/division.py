@@ -334,7 +334,7 @@ class StepDivision:
             self._gossip.warn(text)
             say(f"worker {me}: {text}")
         elif chooser.share_at(step - 1) and (text := self._why_no_part()):
-            say(f"worker {me}: it takes no part from step {step} on: {text}")
+            say(f"worker {me}: the others train on its samples from step {step} on: {text}")
 
     def _why_no_part(self) -> str:
         """Explain why this worker is better left out; empty if it has a part, or only lags."""
