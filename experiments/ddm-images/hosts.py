@@ -47,7 +47,7 @@ router.steps = 300
 sampling.preview_every = 0
 """
 SLOW_SETTINGS = "common.steps=300", "partition.experts=3", "expert.steps=8000"
-SLOW_MBPS = 0.35
+SLOW_MBPS = 0.28
 PORT = 29_400
 CHECKPOINT = "workers/0/checkpoints/*.pt.xxh3"
 

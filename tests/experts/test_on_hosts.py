@@ -17,6 +17,7 @@ import numpy as np
 import psutil
 import pytest
 from cli.conftest import decent
+from launcher.relay_process import running_relay
 from PIL import Image
 from sklearn.datasets import load_digits
 
@@ -232,6 +233,26 @@ def test_a_closed_rendezvous_is_named_with_its_remedy(start: Start) -> None:
         assert start("a,b", f"--rendezvous=127.0.0.1:{closed.getsockname()[1]}").wait() == 1
     assert "a, b cannot connect to 127.0.0.1" in LOG.read_text()
     assert "add --rendezvous" in " ".join(LOG.read_text().split())
+
+
+@pytest.mark.real
+@pytest.mark.timeout(900)
+def test_hosts_meet_at_a_relay_and_the_model_of_one_host_is_refused(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with running_relay(monkeypatch) as relay:
+        process = start("a,b", "--rendezvous", relay)
+        wait_for("b/.decent/experts/*/common-*/workers/1/checkpoints/*.pt", process)
+        agent = psutil.Process(int(Path("b/pid").read_text()))
+        for each in agent.children(recursive=True):
+            with suppress(psutil.NoSuchProcess):
+                if "decent.experts.launch.agent" not in each.cmdline():
+                    each.kill()
+        assert process.wait() == 1, LOG.read_text()
+    told = " ".join(LOG.read_text().split())
+    assert "b, common model:" in told
+    assert "no common model was merged from most of the 2 workers" in told
+    assert not (OUT / "common").exists()
 
 
 @pytest.mark.real

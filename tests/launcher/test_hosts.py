@@ -21,6 +21,7 @@ from decent.launcher.rendezvous import RendezvousAddress
 from launcher import own_methods
 from launcher.averaging import Probe, check_one_model, until
 from launcher.jobs import PATIENCE_S
+from launcher.relay_process import running_relay
 from launcher.test_rounds import check_as_simulated
 
 SERVER = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin")
@@ -99,16 +100,22 @@ def test_greetings_of_login_shells_are_not_in_the_output(
 
 @pytest.mark.long(unless=["all"])
 @pytest.mark.real
-@pytest.mark.parametrize("averaging", ["all", "gossip"])
-def test_one_command_for_all_hosts(launch: Start, tmp_path: Path, averaging: str) -> None:
+@pytest.mark.parametrize(("averaging", "meets_at"), [("all", "host"), ("gossip", "relay")])
+def test_one_command_for_all_hosts(
+    launch: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, averaging: str, meets_at: str
+) -> None:
     assert host_address("one") == "127.0.0.1"
     probe = Probe(tmp_path / "here", 3)
-    run = launch("one:1,two:2", "--averaging", averaging, *probe.command)
-    try:
-        probe.learn_from_each_other(run)
-    finally:
-        probe.stop()
-    said, told = run.communicate(timeout=PATIENCE_S)
+    with ExitStack() as stack:
+        options = ["--averaging", averaging]
+        if meets_at == "relay":
+            options += ["--rendezvous", stack.enter_context(running_relay(monkeypatch))]
+        run = launch("one:1,two:2", *options, *probe.command)
+        try:
+            probe.learn_from_each_other(run)
+        finally:
+            probe.stop()
+        said, told = run.communicate(timeout=PATIENCE_S)
     assert run.returncode == 0, told
     assert said.count("  done  ") == 2, "the summary has a row for each host"
     assert "two:1 │ training: 2 workers" in told
