@@ -78,7 +78,8 @@ def test_workers_that_learn_nothing_are_named(job: Job) -> None:
 
 def test_a_worker_that_sends_nothing_of_what_it_learns_has_failed(job: Job) -> None:
     broken = (
-        "from decent.runtime import model_sync, session; session.COPY_S = 0\n"
+        "from decent.runtime.training_process import model_sync, session\n"
+        "session.peers.COPY_S = 0\n"
         "if me: model_sync.ModelSync._step = lambda self: None"
     )
     summary, _ = run(job, 2, broken)

@@ -21,7 +21,8 @@ import numpy as np
 from decent.dynamics import Dynamics, Gossip
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
-from decent.runtime.shared.communicator_process import CommunicatorSpec, decode, encode, start
+from decent.runtime.shared import answers, commands
+from decent.runtime.shared.communicator_process import A, CommunicatorSpec, encode, start
 from decent.schedule import Poisson, Schedule
 from decent.topology import Topology
 from decent.worker import Limits, RunSettings
@@ -82,28 +83,28 @@ class Node:
     def tick(self) -> None:
         self.steps += 1
         if self.board.count_step(time.perf_counter() - self.origin_s):
-            self.say(do="wake")
+            self.say(commands.Wake())
 
-    def say(self, **words: Any) -> None:
-        self.line.send_bytes(encode(words))
+    def say(self, command: commands.Command) -> None:
+        self.line.send_bytes(encode(command))
 
     def ask_merge(
         self, vector: np.ndarray[Any, Any] | None = None, weight: float = 1.0, round: int = 0
     ) -> None:
         given = None if vector is None else vector.tobytes()
-        self.say(do="merge", round=round, weight=weight, vector=given)
+        self.say(commands.TakeMean(round, weight, given))
 
-    def hear(self, *words: str) -> dict[str, Any]:
-        """Return the next message, which has to have one of the keys `words`."""
-        assert self.line.poll(PATIENCE_S), f"worker {self.me}: not a word, expected {words}"
-        said: dict[str, Any] = decode(self.line.recv_bytes())
-        assert set(words) & set(said), f"worker {self.me}: {said}"
+    def hear(self, kind: type[A]) -> A:
+        """Return the next answer, which has to be of this `kind`."""
+        assert self.line.poll(PATIENCE_S), f"worker {self.me}: not a word, expected {kind}"
+        said = answers.decode(self.line.recv_bytes())
+        assert isinstance(said, kind), f"worker {self.me}: {said}"
         return said
 
     def close(self) -> dict[str, Any]:
         """End the communicator, and return its statistics."""
-        self.say(do="close")
-        stats: dict[str, Any] = self.hear("stats")["stats"]
+        self.say(commands.Close())
+        stats = self.hear(answers.FinalStats).stats
         self.process.wait(PATIENCE_S)
         return stats
 
@@ -138,7 +139,7 @@ def until(condition: Callable[[], Any], what: str, patience_s: float = PATIENCE_
 
 def ready(nodes: Sequence[Node]) -> None:
     for node in nodes:
-        node.hear("ready")
+        node.hear(answers.Ready)
 
 
 def train(nodes: Sequence[Node], steps: int, step_s: float) -> None:
@@ -154,6 +155,6 @@ def settle(nodes: Sequence[Node], round: int = 1) -> None:
     for node in nodes:
         node.ask_merge(np.ones(1, node.x.dtype), round=round)
     for node in nodes:
-        said = node.hear("merged")
-        assert said["merged"] == round
-        assert said["among"] == [each.me for each in nodes]
+        said = node.hear(answers.Mean)
+        assert said.round == round
+        assert said.among == [each.me for each in nodes]

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from decent.model.model_file import ORDER, load_metadata, load_state
+from decent.runtime.shared import answers, commands
 from decent.runtime.shared.earlier_values import MIXED
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training_process.gossip import Gossip
@@ -73,7 +74,7 @@ class Peer:
         self.board, self._probes = board, RandomProjections(spec.settings.seed)
         self.vector = board.state[0].astype(np.float64)
         self._start, self._brought = self._sums(board.state[0]), np.zeros(2)
-        self._said: dict[str, Any] = {}
+        self._asked: commands.TakeMean
         self.merged: Any = None
         self.off = 0.0
         """the difference between the state and the sum of its start, steps and exchanges"""
@@ -90,21 +91,27 @@ class Peer:
     def wake(self) -> None:
         pass
 
-    def send(self, **said: Any) -> None:
-        self._said |= said
+    def send(self, command: commands.Command) -> None:
+        if isinstance(command, commands.TakeMean):
+            self._asked = command
 
-    def try_send(self, **said: Any) -> bool:
+    def try_send(self, command: commands.Command) -> bool:
         return True
 
-    def wait_for(self, word: str, patience_s: float = 0.0) -> dict[str, Any]:
-        if word == "merged" and self._said["vector"] is None:
+    def ask(self, command: commands.Command, kind: type[Any], patience_s: float = 0.0) -> Any:
+        self.send(command)
+        return self.wait_for(kind)
+
+    def wait_for(self, kind: type[Any], patience_s: float = 0.0) -> Any:
+        if kind is not answers.Mean:
+            return answers.Ready(0, 0) if kind is answers.Ready else kind()
+        if self._asked.vector is None:
             x = self.board.state[0]
             expected = self._start + self._brought + self.board.step_sums[0]
             self.off = float(np.abs(self._sums(x) - expected).max())
             x[:] = (x + self.vector) / 2
             self.merged = x.copy()
-        asked = {name: self._said.get(name) for name in ("vector", "weight")}
-        return {"steps": 0, "step": 0, "among": [0, 1], **asked}
+        return answers.Mean(self._asked.round, [0, 1], self._asked.weight, self._asked.vector)
 
     def check(self) -> None: ...
     def close(self) -> dict[str, Any]:

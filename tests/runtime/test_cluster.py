@@ -17,6 +17,7 @@ import numpy as np
 import pytest
 
 from decent.dynamics import Acid, Dynamics, Gossip
+from decent.runtime.shared import answers
 from decent.runtime.shared.communicator_process import as_error
 from decent.runtime.shared.locks import TrainingLock
 from decent.schedule import Everyone, Never, View
@@ -111,8 +112,8 @@ def test_the_merge_is_the_weighted_mean_at_everyone(start: Start) -> None:
     for node, weight in zip(nodes, weights, strict=True):
         node.ask_merge(weight=weight)
     for node in nodes:
-        said = node.hear("merged")
-        assert (said["merged"], said["among"], said["vector"]) == (0, [0, 1, 2, 3, 4], None)
+        said = node.hear(answers.Mean)
+        assert (said.round, said.among, said.vector) == (0, [0, 1, 2, 3, 4], None)
     expected = np.average(vectors.astype(np.float64), axis=0, weights=weights)
     for node in nodes:
         assert np.array_equal(node.x, nodes[0].x)  # to the bit
@@ -120,7 +121,7 @@ def test_the_merge_is_the_weighted_mean_at_everyone(start: Start) -> None:
     for node in nodes:  # and of any other vector afterwards
         node.ask_merge(np.full(3, node.me, np.float32), round=1)
     for node in nodes:
-        mean = np.frombuffer(node.hear("merged")["vector"], np.float32)
+        mean = np.frombuffer(node.hear(answers.Mean).vector, np.float32)
         assert mean.tolist() == [2.0, 2.0, 2.0]
     assert [node.close()["refused"] for node in nodes] == [0] * 5
 
@@ -138,7 +139,7 @@ def test_the_merge_is_over_living_workers(start: Start) -> None:
     until(lambda: nodes[0].events("fault"), "worker 1 is found dead")
     nodes[3].process.kill()
     for node in (nodes[0], nodes[2]):
-        assert node.hear("merged")["among"] == [0, 2]
+        assert node.hear(answers.Mean).among == [0, 2]
         np.testing.assert_allclose(node.x, (vectors[0] + vectors[2]) / 2, rtol=1e-5)
         node.close()
         assert any(fault.get("dead") == [1, 3] for fault in node.events("fault"))
@@ -155,14 +156,14 @@ def test_a_worker_in_its_optimizer_answers_later(start: Start, tmp_path: Path) -
         lock.__enter__()
         two.append(Node(2, vector=vectors[2], **options))
         ready([one, *two])
-        zero.hear("ready")
+        zero.hear(answers.Ready)
         for _ in range(3):  # contacts of all of them come due
             train([zero, one, *two], 20, 0.005)
             until(lambda: zero.events("request") or two[0].events("request"), "they ask")
         assert not one.events("reply") + one.events("apply")
         late = Node(2, vector=vectors[2], run="another", **options)
         two.append(late)
-        assert late.hear("error")["error"] == "PeerRefused"  # by worker 1, in words
+        assert late.hear(answers.Failure).kind == "PeerRefused"  # by worker 1, in words
         lock.__exit__()
         settle([zero, one, two[0]])
         until(lambda: one.events("reply") or one.events("apply"), "what waited is done")
@@ -213,14 +214,14 @@ def test_another_run_is_refused(start: Start, tmp_path: Path) -> None:
     lost = addressed(pair, (a0.address(), None))
     b1 = Node(1, lost, normal(1, 10)[0], tmp_path / "b", run="run-B")
     try:
-        said = b1.hear("error")
+        said = b1.hear(answers.Failure)
     finally:
         b1.discard()
-    assert said["error"] == "PeerRefused"
-    assert "'run-A'" in said["text"]
-    assert "'run-B'" in said["text"]
-    assert "check the address" in said["text"]
-    assert isinstance(as_error(said["error"], said["text"]), Exception)
+    assert said.kind == "PeerRefused"
+    assert "'run-A'" in said.text
+    assert "'run-B'" in said.text
+    assert "check the address" in said.text
+    assert isinstance(as_error(said.kind, said.text), Exception)
     until(lambda: a0.events("refused"), "the stranger is noted")
     assert "'run-B'" in a0.events("refused")[0]["why"]
     ready_again = a0.process.poll() is None and a1.process.poll() is None
@@ -237,9 +238,9 @@ def test_a_wrong_address_is_refused(start: Start, tmp_path: Path) -> None:
     wrong = addressed(topology, (n1.address(), n1.address(), None))
     n2 = Node(2, wrong, vectors[2], tmp_path)
     try:
-        said = n2.hear("error")
-        assert said["error"] == "PeerRefused"
-        assert said["text"] == (
+        said = n2.hear(answers.Failure)
+        assert said.kind == "PeerRefused"
+        assert said.text == (
             "worker 1 answers at the address of worker 0: check the addresses in the topology"
         )
         until(lambda: n2.process.poll() is not None, "its communicator ends")
@@ -259,20 +260,20 @@ def test_another_model_is_refused(start: Start) -> None:
     """One parameter more at worker 1."""
     vectors = [np.zeros(10, np.float32), np.zeros(11, np.float32)]
     nodes = start(family("ring", 2), vectors)
-    said = nodes[1].hear("error")
-    assert said["error"] == "PeerRefused"
-    assert "parameters in the model" in said["text"]
-    assert "11 at worker 1" in said["text"]
-    assert "10 at worker 0" in said["text"]
+    said = nodes[1].hear(answers.Failure)
+    assert said.kind == "PeerRefused"
+    assert "parameters in the model" in said.text
+    assert "11 at worker 1" in said.text
+    assert "10 at worker 0" in said.text
 
 
 def test_another_model_is_an_error_at_both_ends(start: Start) -> None:
     vectors = [np.zeros(10, np.float32), np.zeros(11, np.float32)]
     limits = replace(QUICK, start_s=3.0)
     for node in start(family("ring", 2), vectors, limits=limits):
-        said = node.hear("error")
-        assert said["error"] == "PeerRefused"
-        assert "11 at worker 1, 10 at worker 0" in said["text"]
+        said = node.hear(answers.Failure)
+        assert said.kind == "PeerRefused"
+        assert "11 at worker 1, 10 at worker 0" in said.text
 
 
 @pytest.mark.parametrize(
@@ -287,16 +288,16 @@ def test_another_model_is_an_error_at_both_ends(start: Start) -> None:
 )
 def test_another_layout_is_refused(start: Start, option: dict[str, Any], words: list[str]) -> None:
     nodes = start(family("ring", 2), normal(2, 300), **option)
-    said = nodes[1].hear("error")
-    assert said["error"] == "PeerRefused"
+    said = nodes[1].hear(answers.Failure)
+    assert said.kind == "PeerRefused"
     for word in words:
-        assert word in said["text"]
+        assert word in said.text
 
 
 def test_another_number_format_is_refused(start: Start) -> None:
     vectors = [np.zeros(10, np.float32), np.zeros(10, np.float64)]
-    said = start(family("ring", 2), vectors)[1].hear("error")
-    assert "number format: <f8 at worker 1, <f4 at worker 0" in said["text"]
+    said = start(family("ring", 2), vectors)[1].hear(answers.Failure)
+    assert "number format: <f8 at worker 1, <f4 at worker 0" in said.text
 
 
 def test_a_port_in_use(start: Start) -> None:
@@ -304,12 +305,12 @@ def test_a_port_in_use(start: Start) -> None:
     taken = node.address()
     again = Node(0, family("ring", 3), normal(1, 10)[0], node.folder, address=taken)
     try:
-        said = again.hear("error")
+        said = again.hear(answers.Failure)
     finally:
         again.discard()
-    assert said["error"] == "ConfigError"
-    assert taken in said["text"]
-    assert "in use" in said["text"]
+    assert said.kind == "ConfigError"
+    assert taken in said.text
+    assert "in use" in said.text
 
 
 # who dies
@@ -320,9 +321,10 @@ sys.path[:0] = {path!r}
 import numpy as np
 from pathlib import Path
 from decent.topology import family
+from decent.runtime.shared import answers
 from runtime.nodes import Node
 node = Node(1, family("ring", 3), np.ones(10, np.float32), Path({folder!r}))
-node.hear("ready")
+node.hear(answers.Ready)
 print(node.process.pid, flush=True)
 time.sleep(600)
 """
@@ -348,7 +350,7 @@ def test_a_communicator_ends_with_its_training_process(start: Start, tmp_path: P
         for node in nodes:
             node.ask_merge()
         for node in nodes:
-            assert node.hear("merged")["among"] == [0, 2]
+            assert node.hear(answers.Mean).among == [0, 2]
             node.close()
     finally:
         doomed.kill()
@@ -374,7 +376,7 @@ def test_leaving_before_the_merge_is_reported(start: Start) -> None:
         assert node.events("fault")[0]["why"] == "it left before the merge"
         node.ask_merge()
     for node in (nodes[0], nodes[2]):
-        assert node.hear("merged")["among"] == [0, 2]
+        assert node.hear(answers.Mean).among == [0, 2]
         node.close()
 
 

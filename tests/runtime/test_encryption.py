@@ -14,6 +14,7 @@ from decent.files import keys
 from decent.files.keys import Keys
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
+from decent.runtime.shared import answers
 from decent.runtime.shared.endpoints import Endpoint, Endpoints
 from decent.topology import Topology, family
 from decent.transport.configured import is_local
@@ -105,10 +106,10 @@ def test_only_the_keys_in_the_topology_are_accepted(start: Start, tmp_path: Path
     address = nodes[0].address()
     known = replace(topology, addresses=(address, nodes[1].address(), None))
     stranger = start(2, known, folder="elsewhere", key_file=places[3])
-    said = stranger.hear("error")
-    assert said["error"] == "PeerRefused"
-    assert f" refuses our public key {pairs[3].public}: " in said["text"]
-    assert address in said["text"] or nodes[1].address() in said["text"]
+    said = stranger.hear(answers.Failure)
+    assert said.kind == "PeerRefused"
+    assert f" refuses our public key {pairs[3].public}: " in said.text
+    assert address in said.text or nodes[1].address() in said.text
     settle(nodes)
     assert sum(node.close()["refused_keys"] for node in nodes) >= 1
     noted = [event["why"] for node in nodes for event in node.events("refused key")]
@@ -126,9 +127,9 @@ def test_a_worker_with_anothers_key_is_refused(start: Start, tmp_path: Path) -> 
     topology = listed(pairs)
     zero, one = (start(me, topology, key_file=places[me]) for me in range(2))
     wrong = start(2, topology, key_file=places[1])
-    said = wrong.hear("error")
-    assert said["error"] == "PeerRefused"
-    assert "worker 2 uses the key of worker 1" in said["text"]
+    said = wrong.hear(answers.Failure)
+    assert said.kind == "PeerRefused"
+    assert "worker 2 uses the key of worker 1" in said.text
     right = start(2, topology, key_file=places[2])
     ready([zero, one, right])
     settle([zero, one, right])
@@ -143,28 +144,30 @@ def test_a_wrong_key_for_a_peer_becomes_an_error(start: Start, tmp_path: Path) -
         listed([pairs[2], pairs[1]], pair), addresses=(zero.address(), "tcp://127.0.0.1:*")
     )
     limits = replace(LARGE, start_s=2.0)
-    said = start(1, wrong, folder="elsewhere", key_file=places[1], limits=limits).hear("error")
-    assert said["error"] == "PeerRefused"
-    assert f"worker 0 at {zero.address()} closes the connection in every handshake" in said["text"]
+    said = start(1, wrong, folder="elsewhere", key_file=places[1], limits=limits).hear(
+        answers.Failure
+    )
+    assert said.kind == "PeerRefused"
+    assert f"worker 0 at {zero.address()} closes the connection in every handshake" in said.text
 
 
 def test_a_worker_that_does_not_encrypt_is_refused(start: Start) -> None:
     pair = family("ring", 2)
     zero = start(0, pair)
     open_ = replace(pair, addresses=(zero.address(), None))
-    said = start(1, open_, folder="elsewhere", encrypt=False).hear("error")
-    assert said["error"] == "PeerRefused"
-    assert "encrypts, but this end does not" in said["text"]
+    said = start(1, open_, folder="elsewhere", encrypt=False).hear(answers.Failure)
+    assert said.kind == "PeerRefused"
+    assert "encrypts, but this end does not" in said.text
     until(lambda: zero.events("refused key"), "worker 0 has noted it")
 
 
 def test_a_key_file_that_others_can_read_is_refused(start: Start, tmp_path: Path) -> None:
     pairs, places = files(tmp_path, 3)
     Path(places[0]).chmod(0o644)
-    said = start(0, listed(pairs), key_file=places[0]).hear("error")
-    assert said["error"] == "ConfigError"
-    assert "mode 644" in said["text"]
-    assert pairs[0].secret not in said["text"]
+    said = start(0, listed(pairs), key_file=places[0]).hear(answers.Failure)
+    assert said.kind == "ConfigError"
+    assert "mode 644" in said.text
+    assert pairs[0].secret not in said.text
 
 
 @pytest.mark.parametrize(

@@ -20,8 +20,8 @@ from torch.multiprocessing import reductions
 from torch.nn.utils import parametrizations, parametrize, prune, vector_to_parameters
 
 from decent.errors import ModelError
-from decent.runtime.training_process import session as session_module
 from decent.runtime.training_process.gossip import Gossip
+from decent.runtime.training_process.session import peers
 from decent.runtime.world import World
 from decent.topology import family
 from runtime.scripts import Always, Nothing, Peer, Script, net, vector_in
@@ -257,7 +257,7 @@ REFUSED: dict[str, tuple[TrainingLoop, str]] = {
 def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Gossip]]:
     """Create Gossip in a run of two workers; the other one is a `Peer`."""
     made: list[Gossip] = []
-    monkeypatch.setattr(session_module, "CommunicatorProcess", Peer)
+    monkeypatch.setattr(peers, "CommunicatorProcess", Peer)
 
     def gossip(*args: Any) -> Gossip:
         world = World(0, 2, run="test", folder=tmp_path)

@@ -18,7 +18,7 @@ from decent.files.run_folder import RunFolder
 from decent.runtime.attached.main_process import LocalBarriers
 from decent.runtime.attached.meetings import MeansOnDemand, ModelSyncPoints
 from decent.runtime.process import ranks
-from decent.runtime.shared import communicator_process, waiting
+from decent.runtime.shared import answers, communicator_process, waiting
 from decent.runtime.training_process import phases, preparing
 from decent.runtime.world import World, set_current
 from decent.system.locks import PathLock
@@ -94,18 +94,24 @@ def test_a_long_wait_is_explained(
 
 @pytest.mark.usefixtures("clock")
 @pytest.mark.parametrize(
-    ("key", "awaited"),
-    [("held", "its communicator process 5"), ("ready", "the other workers to start")],
+    ("kind", "awaited"),
+    [
+        (answers.CommonModelHeld, "its communicator process 5"),
+        (answers.Ready, "the other workers to start"),
+    ],
 )
 def test_a_long_wait_for_the_communicator_is_explained(
-    key: str, awaited: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    kind: type[answers.Answer],
+    awaited: str,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     silent = Mock(closed=False, poll=lambda wait_s: False)
     monkeypatch.setattr(communicator_process, "start", lambda *_: (Mock(pid=5), silent))
     spec = Mock(me=1, settings=Mock(limits=Limits()))
     meanwhile = Mock(side_effect=[None] * 5 + [KeyboardInterrupt])
     with pytest.raises(KeyboardInterrupt):
-        communicator_process.CommunicatorProcess(spec, Mock(pulse=0), meanwhile).wait_for(key)
+        communicator_process.CommunicatorProcess(spec, Mock(pulse=0), meanwhile).wait_for(kind)
     assert capsys.readouterr().out == f"worker 1: waiting for {awaited}. {waiting.IF_STUCK}\n"
 
 

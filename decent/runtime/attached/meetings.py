@@ -25,7 +25,7 @@ from decent.model.changes import Snapshot, checksum
 from decent.model.device_copies import LateReader
 from decent.runtime.attached.model import ScriptModel
 from decent.runtime.shared.waiting import Reminder, name_workers
-from decent.runtime.training_process.session import PeerSession
+from decent.runtime.training_process.session.common_model import CommonModelAccess
 from decent.runtime.world import here
 from decent.worker import Limits
 from decent.worker.continuous.sender import end_s
@@ -56,12 +56,12 @@ class ModelSyncPoints:
 
     def __init__(
         self,
-        session: PeerSession,
+        common: CommonModelAccess,
         model: ScriptModel,
         optimizers: Sequence[Optimizer],
         meanwhile: Callable[[], Sequence[int]],
     ) -> None:
-        self._session = session
+        self._common = common
         self._learnable = model.learnable
         self._optimizers = optimizers
         self._meanwhile = meanwhile
@@ -122,7 +122,7 @@ class ModelSyncPoints:
         if self._has_changed is not None:
             self.is_constrained = bool(self._reader.read(self._has_changed))
         # A further optimizer's step is not counted, so the script may need the same mean after it.
-        self._session.restore_own_changes(keeps_mean=len(self._optimizers) > 1)
+        self._common.restore_own_changes(keeps_mean=len(self._optimizers) > 1)
         for state, anchor in self._anchors:
             state["z"] = anchor
         self.common_values = None
@@ -152,7 +152,7 @@ class ModelSyncPoints:
         if not self._is_flushed and self.is_model_unchanged():
             self._is_flushed = True
             self._checksums = None
-            self._session.flush(self._flush_timeout_s)
+            self._common.flush(self._flush_timeout_s)
             self._values = Snapshot.of_few(self._learnable)
 
     def sync_with_peers(self, saves: bool, is_likely: bool) -> None:
@@ -170,7 +170,7 @@ class ModelSyncPoints:
             return
         self.flush()
         excused_s = self._wait_for_peer_updates(is_used=saves or is_likely)
-        is_cut_short = self._session.met_step != self._step and self._session.has_much_unsent
+        is_cut_short = self._common.met_step != self._step and self._common.has_much_unsent
         if is_cut_short and not (saves or is_likely):
             self._has_waited = False  # a test or a save may follow, and gets a mean
             self._spent_s += time.perf_counter() - start_s - excused_s
@@ -181,7 +181,7 @@ class ModelSyncPoints:
             took_s = time.perf_counter() - began_s
             self._spent_overtime_s += took_s
             excused_s += took_s
-        self._session.take_common_model()
+        self._common.take_common_model()
         self.common_values = Snapshot(self._learnable, is_weak=True)
         self._anchors = pin_schedule_free_weights(self._optimizers)
         self._spent_s += time.perf_counter() - start_s - excused_s
@@ -189,7 +189,7 @@ class ModelSyncPoints:
     @property
     def _needs_mean(self) -> bool:
         """True if the common model has all updates of this step, and yet lacks much."""
-        return self._session.keeps_common_model and self._session.met_step == -self._step
+        return self._common.keeps_common_model and self._common.met_step == -self._step
 
     def _wait_for_peer_updates(self, is_used: bool) -> float:
         """Wait for the peers' changes. If the model `is_used`, go on while updates still flow.
@@ -200,15 +200,15 @@ class ModelSyncPoints:
         overtime_s = self._overtime_s if is_used else 0.0
         patience_s = self._flush_timeout_s + ANSWER_S
         # Survivors agree on the updates of a dying peer only once they have noticed its silence.
-        noticing_s = self._session.limits.silent_s if overtime_s else 0.0
-        exchanged = self._session.exchanged_bytes
+        noticing_s = self._common.limits.silent_s if overtime_s else 0.0
+        exchanged = self._common.exchanged_bytes
         with Reminder(here().me, here().report) as reminder:
-            while not self._has_waited and abs(self._session.met_step) != self._step:
+            while not self._has_waited and abs(self._common.met_step) != self._step:
                 now_s = time.perf_counter()
                 if self._poll_awaited_peers(reminder, flowed_s):
                     reached_s = now_s
-                if self._session.exchanged_bytes != exchanged:
-                    exchanged = self._session.exchanged_bytes
+                if self._common.exchanged_bytes != exchanged:
+                    exchanged = self._common.exchanged_bytes
                     flowed_s = min(now_s, reached_s + overtime_s)
                 if now_s > max(reached_s, flowed_s) + patience_s + noticing_s:
                     break
@@ -224,21 +224,21 @@ class ModelSyncPoints:
         Return the time that needs no credit: until all had reached this step, and without traffic,
         as while a dead worker is awaited.
         """
-        session = self._session
-        session.meet()
-        limits = session.limits
+        common = self._common
+        common.meet()
+        limits = common.limits
         chunk_s = 4 * limits.chunk / limits.bandwidth
         patience_s = limits.dead_s + limits.silent_s + ANSWER_S + chunk_s
         stalled_s = 0.0
         start_s = reached_s = flowed_s = time.perf_counter()
-        exchanged = session.exchanged_bytes
+        exchanged = common.exchanged_bytes
         with Reminder(here().me, here().report) as reminder:
-            while abs(session.met_step) != self._step or self._needs_mean:
+            while abs(common.met_step) != self._step or self._needs_mean:
                 now_s = time.perf_counter()
                 if self._poll_awaited_peers(reminder, flowed_s):
                     reached_s = now_s
-                if session.exchanged_bytes != exchanged:
-                    exchanged = session.exchanged_bytes
+                if common.exchanged_bytes != exchanged:
+                    exchanged = common.exchanged_bytes
                     if now_s > max(reached_s, flowed_s) + ANSWER_S:
                         stalled_s += now_s - max(reached_s, flowed_s)
                     flowed_s = now_s
@@ -250,7 +250,7 @@ class ModelSyncPoints:
     def _poll_awaited_peers(self, reminder: Reminder, flowed_s: float) -> Sequence[int]:
         """Return the peers that have yet to reach this step. Values last arrived at `flowed_s`."""
         awaited = self._meanwhile()
-        if awaited or time.perf_counter() > flowed_s + self._session.limits.dead_s:
+        if awaited or time.perf_counter() > flowed_s + self._common.limits.dead_s:
             names = name_workers(awaited)
             reminder.remind(f"waiting for the updates of {names} at step {self._step}")
         return awaited
@@ -262,7 +262,7 @@ class ModelSyncPoints:
         if self._is_flushed:
             self._wait_for_peer_updates(is_used=True)
         is_complete = self.has_common_model or not self._needs_mean
-        self._session.end_without_model(drops_rest=self._is_flushed and is_complete)
+        self._common.end_without_model(drops_rest=self._is_flushed and is_complete)
 
 
 class MeansOnDemand(ModelSyncPoints):
@@ -272,7 +272,7 @@ class MeansOnDemand(ModelSyncPoints):
 
     @property
     def has_missed_mean(self) -> bool:
-        return not (self.has_common_model and self._session.met_step == self._step)
+        return not (self.has_common_model and self._common.met_step == self._step)
 
     def sync_with_peers(self, saves: bool, is_likely: bool) -> None:
         if saves or is_likely:
@@ -287,7 +287,7 @@ class MeansOnDemand(ModelSyncPoints):
         """Hand in the last steps for the merge, and ignore later writes to the model."""
         if not self.has_common_model:
             self.flush()
-        self._session.end_without_model(drops_rest=False)
+        self._common.end_without_model(drops_rest=False)
 
 
 def pin_schedule_free_weights(

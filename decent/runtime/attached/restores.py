@@ -67,14 +67,14 @@ class Restores:
         positions: Positions,
     ) -> None:
         self._gossip = gossip
-        self._session = session
+        self._common = session.common_model
         self._division = division
         self._positions = positions
 
     def undo(self) -> None:
         """Take the write back, because the run is past the step to which it belongs."""
-        self._session.set_model_aside()
-        self._session.take_common_model()
+        self._common.set_model_aside()
+        self._common.take_common_model()
 
     def share(self, pass_end: int | None) -> None:
         """Go on from the model's weights, together with the peers.
@@ -85,7 +85,7 @@ class Restores:
         division = self._division
         step = positions.step
         say(f"worker {self._gossip.world.me}, step {step}: the script has replaced its weights")
-        self._session.set_model_aside()
+        self._common.set_model_aside()
         division.exchange(at_once=True)
         number = division.restore.number + 1
         division.restore = Restore(number, 0 if pass_end is None else step)
@@ -96,10 +96,10 @@ class Restores:
             return is_near and peer.trains and peer.part.restore.number < number
 
         self._wait_for(may_restore)
-        self._session.expect_restored()
+        self._common.expect_restored()
         division.restore = division.restore._replace(number=number + 1)
         self._wait_for(lambda peer: peer.part.restore.number == number)
-        self._session.load_restored()
+        self._common.load_restored()
         if division.restore.step > step:
             positions.step = division.restore.step
             self._gossip.advance_without_training(positions.step)

@@ -116,9 +116,10 @@ class ScriptTraining:
         self._step_size = StepSize(self.optimizers) if self.gossip.scales_rates else None
         self._meetings = None
         session = self.gossip.peer_session
-        if session is not None and (session.keeps_common_model or self.gossip.keeps_in_step):
-            kind = ModelSyncPoints if session.keeps_common_model else MeansOnDemand
-            self._meetings = kind(session, model, self.optimizers, self._while_meeting)
+        common = session.common_model if session else None
+        if common is not None and (common.keeps_common_model or self.gossip.keeps_in_step):
+            kind = ModelSyncPoints if common.keeps_common_model else MeansOnDemand
+            self._meetings = kind(common, model, self.optimizers, self._while_meeting)
         self._computed_s = time.thread_time()  # before the training
         self._shown_s = 0.0
         self._began_s = time.perf_counter()
@@ -274,7 +275,7 @@ class ScriptTraining:
     def _mixed_share(self, share: float) -> float:
         """Return this worker's `share` of the samples whose noise is averaged in time."""
         session = self.gossip.peer_session
-        return max(share, 1 / session.mixed_workers) if session else share
+        return max(share, 1 / session.step_end.mixed_workers) if session else share
 
     def before_step(self) -> None:
         """Prepare the model for a step of an optimizer."""
@@ -418,11 +419,11 @@ class ScriptTraining:
             timed = 0.0
         takes_turns = self.split_mode is SplitMode.ACCUMULATION  # so sizes change in every step
         session = self.gossip.peer_session
-        if session and session.waits_for_peers:
+        if session and session.step_end.waits_for_peers:
             self._overlap.on_peer_wait()
         number, is_own = self._overlap.end_step(loss, timed, self._stepped_s, takes_turns)
         if session and not takes_turns:
-            session.overlap_s = self._overlap.saved_s
+            session.step_end.overlap_s = self._overlap.saved_s
         now_s = time.perf_counter()
         took_s = now_s - self._stepped_s
         is_usual = all(each.is_usual for each in cuts)
@@ -602,7 +603,8 @@ class ScriptTraining:
         self.gossip.advance_without_training(max(self.step, self._positions.lead))
         session = self.gossip.peer_session
         if session and self._meetings and self.division.is_divided and not self.gossip.is_stopped:
-            session.end_without_model(drops_rest=True)  # the others have saved their model
+            # The others have saved their model.
+            session.common_model.end_without_model(drops_rest=True)
         self.merge()
         self.gossip.show_catching_up("")
         self.repeated.begin(is_quick=False)  # each further pass still has one batch

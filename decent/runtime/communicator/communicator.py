@@ -4,47 +4,7 @@
 until a packet or a message of the training process arrives, or the next event of the worker is due.
 It ends when the training process ends, for whatever reason.
 
-Messages are dictionaries. The training process sends {do: …}:
-
-    wake      a step is done that the communicator waits for
-    values    the numbers of a step, for a schedule of the user's own
-    merge     round, weight, vector: take the mean over all workers
-    taken     the training process has copied what this worker adds to the merge
-    cut       take a checkpoint
-    progress  training: what this worker knows of its progress; at_once: tell the peers now
-    peers     send their progress
-    finish    ask all workers to end their training now
-    meet      take the mean of all models after the present step (see `worker.means.meetings`)
-    lend      training does not need the shared `base`, so a meeting or the merge may use it
-    hold      put the common model into `base`: that of continuous means, or that mean
-    reclaim   keeps_result: stop using `base`, because training goes on
-    expect    stop gossiping, because the script has restored its weights
-    restore   go on from those, which are in `base`
-    common    send the common model
-    flush     within_s: send the peers what they lack of the steps so far
-    drop      give up what they still lack
-    leave     within_s: exchange once more with each neighbour, because the worker leaves
-    exchange  outgoing, senders, label: trade parcels with peers (see `worker.parcels`)
-    memo      receivers, name, content: send it (see `worker.memos`)
-    memos     hand over those that have come
-    close     end
-
-The communicator sends:
-
-    ready     peers are there, and training may begin after so many `steps`, at the run's `step`
-    peers     their states and reports; own: this worker's report
-    fixed     the shared state holds what this worker adds to the merge, until `taken`
-    merged    round; among: the workers in the mean; weight: of this one; vector
-    cut       the checkpoint's span, or None if none was taken
-    common    a piece of its values, from `start` on
-    held      `base` has the common model
-    reclaimed the worker does not use `base` any more
-    restored  the shared state has the values of `base`
-    left      the neighbours with which the last exchange is complete
-    parcels   of each sender; or None and the `awaited` peers, if these take long
-    memos     the sender, name and content of each
-    stats     counters, at the end
-    error     the error's type, and its text
+`shared.commands` and `shared.answers` list what the two processes tell each other.
 """
 
 from __future__ import annotations
@@ -52,11 +12,11 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterator
+from enum import Enum, auto
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any
+from typing import Any, assert_never
 
-import msgspec
 import numpy as np
 
 from decent.files.worker_log import say
@@ -66,18 +26,19 @@ from decent.runtime.communicator.connections import ConnectionEvent
 from decent.runtime.communicator.demand import ParameterCopyRequests
 from decent.runtime.communicator.network import Network
 from decent.runtime.communicator.threads import LoopThreads
-from decent.runtime.shared.communicator_process import CommunicatorSpec, decode, encode
+from decent.runtime.data.leases import Neighbour
+from decent.runtime.shared import answers, commands
+from decent.runtime.shared.communicator_process import CommunicatorSpec, encode
 from decent.runtime.shared.endpoints import Endpoints
 from decent.runtime.shared.locks import ChunkLock
 from decent.runtime.shared.shared_state import SharedState
 from decent.system.children import Parent
-from decent.worker import Driver, Packet, TreeAllReduce, Worker
+from decent.worker import CheckpointSpan, Driver, Packet, TreeAllReduce, Worker
 from decent.worker.continuous.drift import ROUNDS_TO_ADVISE, describe_drift
 from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.gossip.blocks import Tensors
 from decent.worker.gossip.choice import advise_gossip
 from decent.worker.slots import copy_in_slices
-from decent.worker.wire.messages import Training
 
 LINGER_S = 10.0
 """how long a worker that has the merged model stays for others that still need it"""
@@ -87,6 +48,16 @@ LEAST_ROUNDS = 20
 """of continuous means, in which they find the rate of their links"""
 PUBLISH_S = 0.1
 """between two updates of the counters that the training process reads"""
+
+
+class OwnModel(Enum):
+    """How far training is with its copy of the parameters that this worker adds to the merge."""
+
+    NOT_NEEDED = auto()
+    AWAITED = auto()
+    """until the merge begins, because peers that still train change the parameters"""
+    BEING_COPIED = auto()
+    """so the merged model may not replace them yet"""
 
 
 class Communicator:
@@ -128,9 +99,8 @@ class Communicator:
             self.worker.restore(self.records.found)
         self._merges: dict[int, TreeAllReduce] = {}  # requested by training, and not yet answered
         self._ready = False
-        self._leaving = False  # whether to send `left` when the last exchanges are complete
-        self._has_to_show = False  # whether to send `fixed` when the merge begins
-        self._showing = False  # whether it was sent, and not answered by `taken`
+        self._leaving = False  # whether to send `Left` when the last exchanges are complete
+        self._own_model = OwnModel.NOT_NEEDED
         self._named = set[str]()  # workers that the log has named as left out
         self._advised = set[str]()  # topics
         self._suits_factors = Tensors(spec.settings.shapes).are_mostly_wide
@@ -185,7 +155,7 @@ class Communicator:
         while not self._may_end():
             self.serve_once(1.0 if self.shared.steps else PUBLISH_S)  # to find new peers soon
         self.worker.close(self.now())
-        self._send_to_training(stats=self.worker.context.stats.as_dict())
+        self._send_to_training(answers.FinalStats(self.worker.context.stats.as_dict()))
 
     def serve_once(self, at_most_s: float) -> None:
         """Do what is due, wait until something happens, and handle what has arrived."""
@@ -195,7 +165,8 @@ class Communicator:
             wait_s = min(self.worker.wake_s() - now_s, self._close_at_s - now_s, at_most_s)
             self.network.poller.poll(math.ceil(1000 * max(0.0, wait_s)))
         self.worker.context.now_s = self.now()
-        self._handle_messages()
+        for message in self._messages():
+            self._obey(commands.decode(message))
         self._note_new_steps()
         while self._keep_alive.late:
             self.worker.receive(self._keep_alive.late.popleft(), self.now())
@@ -250,74 +221,78 @@ class Communicator:
 
     # the training process
 
-    def _handle_messages(self) -> None:
-        for message in map(decode, self._messages()):
-            if message["do"] == "merge":
-                self._begin_all_reduce(message)
-            elif message["do"] == "values":
-                self.worker.tell_values(message["values"])
-            elif message["do"] == "taken":
-                self._showing = False
-            elif message["do"] == "cut":
+    def _obey(self, command: commands.Command) -> None:
+        worker = self.worker
+        match command:
+            case commands.Begin() | commands.Wake():
+                pass
+            case commands.StepValues(values):
+                worker.tell_values(values)
+            case commands.TakeCheckpoint():
                 self._checkpoint()
-            elif message["do"] == "progress":
-                self._store_training_progress(message)
-            elif message["do"] == "peers":
-                self._send_peer_progress()
-            elif message["do"] == "finish":
-                self.worker.run_progress.finish = True
-            elif message["do"] == "common":
-                self.worker.deferred.run("common", self._send_common_model, self.now())
-            elif message["do"] == "lend":
-                self.worker.reductions.spare = self.shared.base
-            elif message["do"] == "hold":
-                self.worker.deferred.run("hold", self._hold_common_model, self.now())
-            elif message["do"] == "reclaim":
-                self.worker.reductions.vacate(self.shared.base, message["keeps_result"])
-                self._send_to_training(reclaimed=True)
-            elif message["do"] == "expect":
-                self.worker.expect_restored()
-            elif message["do"] == "restore":
-                self._note_new_steps()
-                self.worker.deferred.run("restore", self._load_restored, self.now())
-            elif message["do"] == "meet":
-                self._note_new_steps()
-                self.worker.meet(self.now())
-            elif message["do"] == "flush":
-                self._note_new_steps()
-                overtime_s = message.get("overtime_s", 0.0)  # only in recordings up to format 8
-                self._continuous_averaging.sender.flush(message["within_s"], overtime_s)
-            elif message["do"] == "drop":
-                self._continuous_averaging.drop_unsent_changes()
-            elif message["do"] == "leave":
+            case commands.Finish():
+                worker.run_progress.finish = True
+            case commands.Leave(within_s):
                 self._note_new_steps()
                 self._leaving = True
-                self.worker.depart(message["within_s"], self.now())
-            elif message["do"] == "exchange":
-                self._begin_exchange(message)
-            elif message["do"] == "memo":
-                self.worker.memos.send(message["receivers"], message["name"], message["content"])
-            elif message["do"] == "memos":
-                self._send_to_training(memos=self.worker.memos.take())
-            elif message["do"] == "close":
+                worker.depart(within_s, self.now())
+            case commands.Close():
                 self._close_at_s = self.now() + LINGER_S
 
-    def _begin_all_reduce(self, message: dict[str, Any]) -> None:
-        """Start an all-reduce that averages the vector in `message`, or else the model."""
-        if message["vector"] is None:
-            vector = self.shared.state[0]
-        else:
-            vector = np.frombuffer(message["vector"], self.spec.dtype)
-        self._has_to_show = message.get("show", False)
-        self._note_new_steps()
-        now_s = self.now()
-        number = message["round"]
-        self._merges[number] = self.worker.reduce(number, vector, message["weight"], now_s)
-        self._send_packets()
+            case commands.Progress(training, at_once):
+                worker.run_progress.training = training
+                if at_once:
+                    worker.membership.send_progress()
+            case commands.AskForPeers():
+                self._send_peer_progress()
+            case commands.ExchangeParcels(outgoing, senders, label):
+                self._name_awaited_at_s = worker.context.now_s + AWAITED_S
+                worker.parcels.begin(outgoing, senders, label)
+                self._send_packets()
+            case commands.SendMemo(receivers, name, content):
+                worker.memos.send(receivers, name, content)
+            case commands.AskForMemos():
+                self._send_to_training(answers.Memos(worker.memos.take()))
 
-    def _begin_exchange(self, message: dict[str, Any]) -> None:
-        self._name_awaited_at_s = self.worker.context.now_s + AWAITED_S
-        self.worker.parcels.begin(message["outgoing"], message["senders"], message["label"])
+            case commands.TakeMean():
+                self._begin_all_reduce(command)
+            case commands.OwnModelCopied():
+                self._own_model = OwnModel.NOT_NEEDED
+            case commands.Meet():
+                self._note_new_steps()
+                worker.meet(self.now())
+            case commands.Flush(within_s, overtime_s):
+                self._note_new_steps()
+                self._continuous_averaging.sender.flush(within_s, overtime_s)
+            case commands.DropUnsent():
+                self._continuous_averaging.drop_unsent_changes()
+            case commands.AskForCommonModel():
+                worker.deferred.run("common", self._send_common_model, self.now())
+
+            case commands.LendBase():
+                worker.reductions.spare = self.shared.base
+            case commands.HoldCommonModel():
+                worker.deferred.run("hold", self._hold_common_model, self.now())
+            case commands.ReclaimBase(keeps_result):
+                worker.reductions.vacate(self.shared.base, keeps_result)
+                self._send_to_training(answers.BaseReturned())
+            case commands.ExpectRestored():
+                worker.expect_restored()
+            case commands.LoadRestored():
+                self._note_new_steps()
+                worker.deferred.run("restore", self._load_restored, self.now())
+            case _:
+                assert_never(command)
+
+    def _begin_all_reduce(self, command: commands.TakeMean) -> None:
+        vector = self.shared.state[0]
+        if command.vector is not None:
+            vector = np.frombuffer(command.vector, self.spec.dtype)
+        if command.show:
+            self._own_model = OwnModel.AWAITED
+        self._note_new_steps()
+        reduction = self.worker.reduce(command.round, vector, command.weight, self.now())
+        self._merges[command.round] = reduction
         self._send_packets()
 
     def _deliver_parcels(self, now_s: float) -> None:
@@ -325,24 +300,19 @@ class Communicator:
         parcels = self.worker.parcels.result()
         if parcels is not None:
             self._name_awaited_at_s = math.inf
-            self._send_to_training(parcels=parcels)
+            self._send_to_training(answers.Parcels(parcels))
             self._send_packets()  # receipts that were held back
         elif now_s >= self._name_awaited_at_s:
             self._name_awaited_at_s = now_s + AWAITED_S
-            self._send_to_training(parcels=None, awaited=self.worker.parcels.awaited)
-
-    def _store_training_progress(self, message: dict[str, Any]) -> None:
-        self.worker.run_progress.training = msgspec.convert(message["training"], Training)
-        if message["at_once"]:
-            self.worker.membership.send_progress()
+            self._send_to_training(answers.Parcels(None, tuple(self.worker.parcels.awaited)))
 
     def _send_peer_progress(self) -> None:
         progress = self.worker.run_progress
         peers = {
-            me: (progress.is_lost(me), epoch, progress.reports.get(me))
-            for me, epoch in self.worker.peers.epochs().items()
+            peer: Neighbour(progress.is_lost(peer), epoch, progress.reports.get(peer))
+            for peer, epoch in self.worker.peers.epochs().items()
         }
-        self._send_to_training(peers=peers, own=progress.report())
+        self._send_to_training(answers.Peers(progress.report(), peers))
 
     @property
     def _continuous_averaging(self) -> ContinuousMeans:
@@ -351,28 +321,28 @@ class Communicator:
 
     def _send_common_model(self) -> None:
         for start, values in self.worker.common_pieces():
-            self._send_to_training(common=values.data, start=start)
+            self._send_to_training(answers.CommonPiece(start, values.tobytes()))
 
     def _hold_common_model(self) -> None:
         self.worker.write_common_model(self.shared.base)
-        self._send_to_training(held=True)
+        self._send_to_training(answers.CommonModelHeld())
 
     def _load_restored(self) -> None:
         self.worker.load_restored(self.shared.base)
-        self._send_to_training(restored=True)
+        self._send_to_training(answers.Restored())
 
     def _checkpoint(self) -> None:
         """Take a checkpoint. Training waits between two steps, but only for the copy in memory."""
         self._note_new_steps()
         if self.worker.reductions.started:  # since training has asked
-            self._send_to_training(cut=None)
+            self._send_to_training(answers.Checkpoint(None))
             return
         self.worker.exchanges.mixing.check(self.shared.state[0])
         if self.worker.context.fatal is not None:  # a restart needs the last finite checkpoint
             raise self.worker.context.fatal
         tree = self.worker.checkpoint(self.now())
         self.shared.cut_step = self.worker.checkpoint_step
-        self._send_to_training(cut=[tree["since"], tree["cut"]])
+        self._send_to_training(answers.Checkpoint(CheckpointSpan(tree["since"], tree["cut"])))
         self.records.write_checkpoint(tree)
 
     def _report_to_training(self, now_s: float) -> None:
@@ -384,16 +354,15 @@ class Communicator:
             self._ready = True
             self.worker.on_ready()
             step = self.worker.run_progress.step_to_join_at()
-            self._send_to_training(ready=True, steps=self.worker.context.clock.steps, step=step)
-        if self._has_to_show and self.worker.reductions[0].started:
-            self._has_to_show = False
-            self._showing = True
-            self._send_to_training(fixed=True)
+            self._send_to_training(answers.Ready(self.worker.context.clock.steps, step))
+        if self._own_model is OwnModel.AWAITED and self.worker.reductions[0].started:
+            self._own_model = OwnModel.BEING_COPIED
+            self._send_to_training(answers.OwnModelFixed())
         self.shared.met_step = self.worker.synchronised_step
         if self._leaving and self.worker.departure.done:
             self._leaving = False
-            self._send_to_training(left=self.worker.departure.reached)
-        if not self._showing:
+            self._send_to_training(answers.Left(self.worker.departure.reached))
+        if self._own_model is not OwnModel.BEING_COPIED:
             for round, reduction in list(self._merges.items()):
                 if reduction.result is not None and not reduction.has_zero_total_weight:
                     del self._merges[round]
@@ -447,9 +416,7 @@ class Communicator:
                 copy_in_slices(result, self._keep_alive, out=self.shared.state[0])
         else:
             vector = result.tobytes()
-        self._send_to_training(
-            merged=round, among=list(reduction.among), weight=reduction.weight, vector=vector
-        )
+        self._send_to_training(answers.Mean(round, list(reduction.among), reduction.weight, vector))
 
-    def _send_to_training(self, **message: Any) -> None:
-        self.channel.send_bytes(encode(message))
+    def _send_to_training(self, answer: answers.Answer) -> None:
+        self.channel.send_bytes(encode(answer))

@@ -9,7 +9,8 @@ from decent.errors import DecentError
 from decent.runtime.communicator.calibration import calibrate
 from decent.runtime.communicator.communicator import Communicator
 from decent.runtime.replay.recording import RecordedCommunicator
-from decent.runtime.shared.communicator_process import decode, encode, receive_spec
+from decent.runtime.shared import answers, commands
+from decent.runtime.shared.communicator_process import encode, receive_spec
 from decent.runtime.shared.endpoints import LEFT_EARLY
 from decent.system.tuning import keep_freed_memory, use_one_thread
 
@@ -22,10 +23,10 @@ def main(connection: Connection, state_fd: int) -> None:
     try:
         spec = calibrate(receive_spec(connection))
         if spec.adopts is None:
-            message = decode(connection.recv_bytes())
-            if message["do"] != "begin":
+            command = commands.decode(connection.recv_bytes())
+            if not isinstance(command, commands.Begin):
                 return
-            spec = replace(spec, adopts=message["adopts"])
+            spec = replace(spec, adopts=command.adopts)
         kind = RecordedCommunicator if spec.record else Communicator
         communicator = kind(spec, spec.shared_state(state_fd), connection)
         communicator.run()
@@ -44,6 +45,6 @@ def main(connection: Connection, state_fd: int) -> None:
             communicator.stop("" if communicator.spec.returns else reason)
         if training_ended:
             return
-        connection.send_bytes(encode({"error": type(error).__name__, "text": str(error)}))
+        connection.send_bytes(encode(answers.Failure(type(error).__name__, str(error))))
         if not isinstance(error, DecentError):
             raise

@@ -46,6 +46,7 @@ from decent.runtime.replay.retraining import (
     first_difference,
     relative_model_distance,
 )
+from decent.runtime.shared import answers
 from decent.runtime.shared.locks import ChunkLock
 from decent.runtime.shared.shared_state import NEVER
 from decent.runtime.training_process.method import choose_method
@@ -361,12 +362,13 @@ class ReplayedWorker(Communicator):
             )
         self.worker.outbox.clear()
 
-    def _send_to_training(self, **message: Any) -> None:
+    def _send_to_training(self, answer: answers.Answer) -> None:
         """Compare this worker's final model, and the merged one, with the recorded run's files."""
-        if "fixed" in message:
-            self._compare_model(RunFolder(self._run).worker(self.spec.me).model)
-        elif message.get("merged") == 0 and message["among"] == read_merged_workers(self._run):
-            self._compare_model(RunFolder(self._run).merged)
+        match answer:
+            case answers.OwnModelFixed():
+                self._compare_model(RunFolder(self._run).worker(self.spec.me).model)
+            case answers.Mean(round=0) if answer.among == read_merged_workers(self._run):
+                self._compare_model(RunFolder(self._run).merged)
 
     def _compare_model(self, path: Path) -> None:
         self.training.model_sync.copy_to_model()

@@ -2,7 +2,7 @@
 
 The worker's `CommunicatorSpec` is sent to it as a pickle (classes of a user's script, such as a
 schedule, by value). That is safe, as the channel connects a process to its own child and carries
-nothing from the network. All further messages are dictionaries; `communicator` lists them.
+nothing from the network. All further messages are `commands` and `answers`.
 """
 
 from __future__ import annotations
@@ -15,14 +15,18 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
-from typing import Any
+from typing import Any, TypeVar
 
 import cloudpickle
 import msgspec
+import numpy as np
 
 from decent import errors
 from decent.dynamics import Dynamics, system_on
 from decent.errors import CommunicatorError, DecentError
+from decent.runtime.shared import answers, commands
+from decent.runtime.shared.answers import Answer
+from decent.runtime.shared.commands import Command
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.shared.waiting import Reminder, describe_wait
 from decent.schedule import Schedule
@@ -34,16 +38,27 @@ from decent.topology import Topology
 from decent.worker import CheckpointSpan, RunSettings
 from decent.worker.ledger.probes import Mode, audited_chunks
 
-encode = msgspec.msgpack.Encoder(enc_hook=float).encode  # numpy's numbers
-decode = msgspec.msgpack.decode
+A = TypeVar("A", bound=Answer)
 POLL_S = 0.2
-WAITING = {"ready": "start", "fixed": "finish training", "merged": "merge", "parcels": "exchange"}
-"""what the other workers are expected to do, by the message that is awaited"""
+WAITING: dict[type[Answer], str] = {
+    answers.Ready: "start",
+    answers.OwnModelFixed: "finish training",
+    answers.Mean: "merge",
+    answers.Parcels: "exchange",
+}
+"""what the other workers are expected to do, by the answer that is awaited"""
 STILL_S = 10.0
 """added to `dead_s`: how long a communicator may make no progress while training does"""
 END_S = 60.0
 """how long a communicator may take to write its files and end"""
 MAIN = "decent.runtime.process.communicator_main:main"
+
+
+def _plain_number(number: Any) -> Any:
+    return number.item() if isinstance(number, np.generic) else float(number)
+
+
+encode = msgspec.msgpack.Encoder(enc_hook=_plain_number).encode
 
 
 @dataclass(frozen=True)
@@ -71,7 +86,7 @@ class CommunicatorSpec:
     record: bool = False  # for `decent dev replay`
     span: CheckpointSpan | None = None  # the checkpoint to resume from
     rejoins: bool = False  # was restarted while the others run
-    adopts: bool | None = False  # begins with a neighbour's parameters; None: "begin" will tell
+    adopts: bool | None = False  # begins with a neighbour's parameters; None: `Begin` will tell
     here: tuple[int, ...] = ()  # workers of this machine; empty: all are
     returns: bool = False  # is restarted if it dies, so its peers are not told
     threads: int = 1  # that it may use for dense updates
@@ -121,7 +136,7 @@ class CommunicatorProcess:
         self._me = spec.me
         self._state = state
         self._meanwhile = meanwhile
-        self._unread: list[dict[str, Any]] = []  # messages that came while we waited for another
+        self._unread: list[Answer] = []  # those that came while we waited for another
         self._patience_s = spec.settings.limits.dead_s + STILL_S
         self._pulse = 0
         self._still_s = 0.0
@@ -129,65 +144,72 @@ class CommunicatorProcess:
         self._process, self._channel = start(spec, state.fd, lock)
         self.pid = self._process.pid
 
-    def send(self, **message: Any) -> None:
-        """Send a message. Raises the communicator's error if it has ended."""
+    def send(self, command: Command) -> None:
+        """Send a command. Raises the communicator's error if it has ended."""
         try:
-            self._channel.send_bytes(encode(message))
+            self._channel.send_bytes(encode(command))
         except OSError:
-            self.wait_for("error")
+            self.wait_for(answers.Failure)
 
     def wake(self) -> None:
         """Wake the communicator after a step that it waits for. A full channel wakes it anyway."""
-        self.try_send(do="wake")
+        self.try_send(commands.Wake())
 
-    def try_send(self, **message: Any) -> bool:
-        """Send a short message, unless that would have to wait. Return whether it was sent."""
+    def try_send(self, command: Command) -> bool:
+        """Send a short command, unless that would have to wait. Return whether it was sent."""
         if not self._channel.closed and not can_send_without_blocking(self._channel):
             return False
-        self.send(**message)
+        self.send(command)
         return True
 
-    def receive_message(self, key: str, wait_s: float = 0.0) -> dict[str, Any] | None:
-        """Return the next message that has `key`, or None if it does not come in this time."""
+    def ask(self, command: Command, kind: type[A], patience_s: float = math.inf) -> A:
+        """Send a command, and wait for its answer of this `kind`."""
+        self.send(command)
+        return self.wait_for(kind, patience_s)
+
+    def receive_message(self, kind: type[A], wait_s: float = 0.0) -> A | None:
+        """Return the next answer of this `kind`, or None if it does not come in this time."""
         while True:
-            for message in self._unread:
-                if key in message:
-                    self._unread.remove(message)
-                    return message
+            for position, answer in enumerate(self._unread):
+                if isinstance(answer, kind):
+                    del self._unread[position]
+                    return answer
             if not self._channel.closed and not self._channel.poll(wait_s):
                 return None
-            message = self._read_message()
-            if "error" in message:
-                raise as_error(message["error"], message["text"])
-            self._unread.append(message)
+            answer = self._read_answer()
+            if isinstance(answer, answers.Failure):
+                raise as_error(answer.kind, answer.text)
+            self._unread.append(answer)
 
-    def wait_for(self, key: str, patience_s: float = math.inf) -> dict[str, Any]:
-        """Return the next message that has `key`. Raises the communicator's error if it fails."""
+    def wait_for(self, kind: type[A], patience_s: float = math.inf) -> A:
+        """Return the next answer of this `kind`. Raises the communicator's error if it fails."""
         start_s = time.perf_counter()
         reminder = Reminder(self._me)
         while True:
-            message = self.receive_message(key, min(POLL_S, patience_s))
-            if message is not None:
-                return message
+            answer = self.receive_message(kind, min(POLL_S, patience_s))
+            if answer is not None:
+                return answer
             if time.perf_counter() > start_s + patience_s:
                 raise CommunicatorError(
-                    f"the communicator process has not answered ({key}) for {patience_s:.0f} s"
+                    f"the communicator process has not answered ({kind.__name__}) for "
+                    f"{patience_s:.0f} s"
                 )
-            reminder.remind(self._describe_wait(key))
+            reminder.remind(self._describe_wait(kind))
             self._check_pulse()
             self._meanwhile()
 
-    def _describe_wait(self, key: str) -> str:
-        if key not in WAITING:
+    def _describe_wait(self, kind: type[Answer]) -> str:
+        if kind not in WAITING:
             return f"waiting for its communicator process {self.pid}"
-        unfinished = self._state.unfinished_s() if key in ("fixed", "merged") else {}
-        return describe_wait(unfinished) or f"waiting for the other workers to {WAITING[key]}"
+        is_merging = kind in (answers.OwnModelFixed, answers.Mean)
+        unfinished = self._state.unfinished_s() if is_merging else {}
+        return describe_wait(unfinished) or f"waiting for the other workers to {WAITING[kind]}"
 
     def check(self) -> None:
         """Raise an error if the communicator has ended or makes no progress."""
         if self._process.poll() is not None:
-            self.wait_for("error")  # its own, or that it has left none
-        self.receive_message("error")  # a spawned process ends only after that was read
+            self.wait_for(answers.Failure)  # its own, or that it has left none
+        self.receive_message(answers.Failure)  # a spawned process ends only after that was read
         self._check_pulse()
 
     def _check_pulse(self) -> None:
@@ -212,8 +234,8 @@ class CommunicatorProcess:
         self._meanwhile = lambda: None
         stats: dict[str, Any] = {}
         try:
-            self._channel.send_bytes(encode({"do": "close"}))
-            stats = self.wait_for("stats")["stats"]
+            self._channel.send_bytes(encode(commands.Close()))
+            stats = self.wait_for(answers.FinalStats).stats
         except (OSError, DecentError):
             pass
         self._channel.close()
@@ -223,9 +245,9 @@ class CommunicatorProcess:
             self._process.kill()
         return stats
 
-    def _read_message(self) -> dict[str, Any]:
+    def _read_answer(self) -> Answer:
         try:
-            return dict(decode(self._channel.recv_bytes()))
+            return answers.decode(self._channel.recv_bytes())
         except (EOFError, OSError):
             self._channel.close()
             code = self._process.wait()

@@ -35,6 +35,7 @@ import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from enum import Enum, auto
 from functools import partial
 from itertools import accumulate
 from typing import Any, NamedTuple
@@ -78,6 +79,25 @@ ParameterAccess = Callable[[range, int, Tensor | None], Tensor]
 """`access_tensors` for the learnable parameters with these numbers"""
 Action = Callable[[slice, Tensor], object]
 """does something with a part of the vector, and the model's values v there"""
+
+
+class BaseUse(Enum):
+    """What the shared memory `base` is used for, and so which process may write to it.
+
+    A meeting goes from EARLIER_VALUES through LENT and COMMON_MODEL, and back. Nothing is
+    synchronised in between.
+    """
+
+    EARLIER_VALUES = auto()
+    """The usual state: the communicator keeps b there, and training reads it, under the locks."""
+    LENT = auto()
+    """The vector has all changes of the model, and the communicator may compute a mean there."""
+    COMMON_MODEL = auto()
+    """It has the workers' common model, as the script has. Neither process changes it."""
+    RESTORED_WEIGHTS = auto()
+    """Training has put the weights there with which the script has replaced its own."""
+    MERGE = auto()
+    """Training is over, and the model only follows the vector. The communicator keeps it."""
 
 
 def access_tensors(tensors: Sequence[Tensor], action: int, values: Tensor | None) -> Tensor:
@@ -169,10 +189,7 @@ class ModelSync:
         """when a step may synchronise again if the vector has changed only by drift"""
         self._pid = os.getpid()
         self._closed = False
-        self._follows = False
-        """whether training is over, and the model only takes the vector's values"""
-        self.is_paused = False
-        """whether the vector has all changes of the model, and `base` is used for a mean"""
+        self.base_use = BaseUse.EARLIER_VALUES
         self.model_changed = False
         """whether a synchronisation has found that the script had changed the parameters"""
         self._corrected = False
@@ -211,6 +228,11 @@ class ModelSync:
         for loaded, pruned or clamped values.
         """
         self._writes = Snapshot(self._ordered, view_on_cpu)
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether nothing is synchronised until `resume`."""
+        return self.base_use not in (BaseUse.EARLIER_VALUES, BaseUse.MERGE)
 
     @property
     def copied_step(self) -> int:
@@ -279,7 +301,7 @@ class ModelSync:
         self._check_process()
         self.check()
         self._corrected = False
-        if self._follows:
+        if self.base_use is BaseUse.MERGE:
             with self._lock(slice(0, 0)):
                 self.copy_to_model()
         elif not self.is_paused:
@@ -310,37 +332,43 @@ class ModelSync:
 
     @property
     def can_hand_over(self) -> bool:
-        return not (self._closed or self._follows or self._every_step)
+        return not (self.base_use is BaseUse.MERGE or self._every_step)
 
     def pause(self) -> None:
         """Hand all changes of the model to the vector, and leave `base` to the communicator.
 
         Nothing is synchronised until `resume`, which needs a call of `load_base` before it.
         """
-        if not self.is_paused:
+        if self.base_use is BaseUse.EARLIER_VALUES:
             self._sync_apart_from_steps()
-            self.is_paused = True
+            self._use_base_for(BaseUse.LENT)
             with self._lock(slice(0, 0)):
                 self._shared.earlier.mark_all_whole()
 
     def set_aside(self) -> None:
         """Pause, and copy the model to `base` without handing its changes to the vector."""
-        self.is_paused = True
+        self._use_base_for(BaseUse.RESTORED_WEIGHTS)
         with self._lock(slice(0, 0)):
             self._shared.earlier.mark_all_whole()
         for number, values in enumerate(self.layout.parts(self._shared.base)):
             torch.from_numpy(values).copy_(self._access(range(number, number + 1), READ, None))
-        self.load_base()
-
-    def load_base(self) -> None:
-        """Overwrite the model's parameters with `base`, during a pause."""
         with self.changing_model():
             self._load(self._shared.base)
 
+    def load_base(self) -> None:
+        """Give the model the common one, which the communicator has put into `base`."""
+        with self.changing_model():
+            self._load(self._shared.base)
+        self._use_base_for(BaseUse.COMMON_MODEL)
+
     def resume(self) -> None:
         """Give the model the vector's values, plus what the script wrote since `load_base`."""
-        self.is_paused = False
+        self._use_base_for(BaseUse.EARLIER_VALUES)
         self._sync_apart_from_steps()
+
+    def _use_base_for(self, use: BaseUse) -> None:
+        if self.base_use is not BaseUse.MERGE:  # which is final
+            self.base_use = use
 
     def _sync_apart_from_steps(self) -> None:
         """Synchronise completely, without using up the time that steps have for it."""
@@ -354,8 +382,7 @@ class ModelSync:
         Call it after a `sync`, once the script no longer changes the model. Then the communicator
         need not keep earlier values.
         """
-        self._follows = True
-        self.is_paused = False
+        self.base_use = BaseUse.MERGE
         self._shared.earlier.set_storage_mode(NOTHING)
 
     def copy_to_model(self) -> None:
@@ -374,7 +401,7 @@ class ModelSync:
     def close(self) -> None:
         """Stop synchronising the model: later calls of `step` and `sync` do nothing."""
         self._closed = True
-        self.is_paused = False
+        self.base_use = BaseUse.MERGE
 
     def _copy_to_model(self) -> None:
         self._load(self._vector)

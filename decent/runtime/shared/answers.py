@@ -1,0 +1,106 @@
+"""What a communicator tells its training process, mostly in answer to `commands`."""
+
+from __future__ import annotations
+
+from functools import reduce
+from operator import or_
+from typing import Any
+
+import msgspec
+
+from decent.runtime.data.leases import Neighbour
+from decent.worker import CheckpointSpan
+from decent.worker.memos import ReceivedMemo
+from decent.worker.wire.messages import Progress
+
+
+class Answer(msgspec.Struct, tag=True):
+    """The base of all messages from the communicator."""
+
+
+class Ready(Answer):
+    """The peers are there. Training begins after so many own `steps`, at the run's `step`."""
+
+    steps: int
+    step: int
+
+
+class Failure(Answer):
+    """The communicator has ended with an error of this `kind`."""
+
+    kind: str
+    text: str
+
+
+class FinalStats(Answer):
+    """The worker's counters at its end."""
+
+    stats: dict[str, Any]
+
+
+class Checkpoint(Answer):
+    """The checkpoint that was taken; None if the merge has begun."""
+
+    span: CheckpointSpan | None
+
+
+class Left(Answer):
+    """The neighbours with which the last exchange is complete."""
+
+    reached: list[int]
+
+
+class Peers(Answer):
+    """The progress of this worker and of its peers."""
+
+    own: Progress
+    peers: dict[int, Neighbour]
+
+
+class Parcels(Answer):
+    """The parcel of each sender. If they take long, None comes first, with the `awaited` peers."""
+
+    parcels: dict[int, bytes] | None
+    awaited: tuple[int, ...] = ()
+
+
+class Memos(Answer):
+    """The memos that have come since the last answer."""
+
+    memos: list[ReceivedMemo]
+
+
+class OwnModelFixed(Answer):
+    """The shared parameters are what this worker adds to the merge, until `OwnModelCopied`."""
+
+
+class Mean(Answer):
+    """A mean `among` these workers. Without a `vector`, it is in the shared parameters."""
+
+    round: int
+    among: list[int]
+    weight: float
+    """of this worker"""
+    vector: bytes | None
+
+
+class CommonPiece(Answer):
+    """The values of the common model from `start` on."""
+
+    start: int
+    values: bytes
+
+
+class CommonModelHeld(Answer):
+    """`base` has the common model."""
+
+
+class BaseReturned(Answer):
+    """The communicator does not use `base` any more."""
+
+
+class Restored(Answer):
+    """The shared parameters have the values of `base`."""
+
+
+decode = msgspec.msgpack.Decoder[Answer](reduce(or_, Answer.__subclasses__())).decode

@@ -1,0 +1,178 @@
+"""What a training process tells its communicator. `answers` has the other direction.
+
+Recordings store these messages, so their tags and the names of their fields have to stay.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from decent.worker.wire.messages import Training
+
+
+class _Command(msgspec.Struct, tag_field="do"):
+    pass
+
+
+# from the start to the end
+
+
+class Begin(_Command, tag="begin"):
+    """The first command, if the spec leaves open whether the worker `adopts` a peer's model."""
+
+    adopts: bool
+
+
+class Wake(_Command, tag="wake"):
+    """A step is done that the communicator waits for."""
+
+
+class StepValues(_Command, tag="values"):
+    """The numbers of the next step, for a schedule of the user's own."""
+
+    values: dict[str, float]
+
+
+class TakeCheckpoint(_Command, tag="cut"):
+    """Answered by `Checkpoint`."""
+
+
+class Finish(_Command, tag="finish"):
+    """Ask all workers to end their training now."""
+
+
+class Leave(_Command, tag="leave"):
+    """Exchange once more with each neighbour. Answered by `Left`."""
+
+    within_s: float
+
+
+class Close(_Command, tag="close"):
+    """End the communicator. Answered by `FinalStats`."""
+
+
+# news for the peers
+
+
+class Progress(_Command, tag="progress"):
+    """This worker's plan and part. With `at_once`, peers get it before the next heartbeat."""
+
+    training: Training
+    at_once: bool
+
+
+class AskForPeers(_Command, tag="peers"):
+    """Answered by `Peers`."""
+
+
+class ExchangeParcels(_Command, tag="exchange"):
+    """See `worker.parcels`. Answered by `Parcels`."""
+
+    outgoing: dict[int, bytes]
+    senders: list[int]
+    label: int
+
+
+class SendMemo(_Command, tag="memo"):
+    """See `worker.memos`."""
+
+    receivers: list[int]
+    name: int
+    content: bytes
+
+
+class AskForMemos(_Command, tag="memos"):
+    """Answered by `Memos`."""
+
+
+# means over all workers
+
+
+class TakeMean(_Command, tag="merge"):
+    """Average `vector`, or without one the parameters. Answered by `Mean`.
+
+    With `show`, `OwnModelFixed` comes first, and the mean only after `OwnModelCopied`.
+    """
+
+    round: int
+    weight: float
+    vector: bytes | None
+    show: bool = False
+
+
+class OwnModelCopied(_Command, tag="taken"):
+    """Training has copied what this worker adds to the merge, so the result may replace it."""
+
+
+class Meet(_Command, tag="meet"):
+    """Take the mean of all models after the present step (see `worker.means.meetings`)."""
+
+
+class Flush(_Command, tag="flush"):
+    """Send the peers what they lack of the steps so far."""
+
+    within_s: float
+    overtime_s: float = 0.0
+    """only in recordings up to format 8"""
+
+
+class DropUnsent(_Command, tag="drop"):
+    """Give up the changes that the peers still lack."""
+
+
+class AskForCommonModel(_Command, tag="common"):
+    """Answered by one `CommonPiece` after the other."""
+
+
+# the shared memory `base` (see `BaseUse`)
+
+
+class LendBase(_Command, tag="lend"):
+    """Training does not need `base`, so a meeting or the merge may use it."""
+
+
+class HoldCommonModel(_Command, tag="hold"):
+    """Put the common model into `base`. Answered by `CommonModelHeld`."""
+
+
+class ReclaimBase(_Command, tag="reclaim"):
+    """Stop using `base`, because training goes on. Answered by `BaseReturned`."""
+
+    keeps_result: bool
+    """whether the latest meeting's mean may be asked for again"""
+
+
+class ExpectRestored(_Command, tag="expect"):
+    """Stop gossiping, because the script has replaced its weights."""
+
+
+class LoadRestored(_Command, tag="restore"):
+    """Go on from these weights, which are in `base`. Answered by `Restored`."""
+
+
+Command = (
+    Begin
+    | Wake
+    | StepValues
+    | TakeCheckpoint
+    | Finish
+    | Leave
+    | Close
+    | Progress
+    | AskForPeers
+    | ExchangeParcels
+    | SendMemo
+    | AskForMemos
+    | TakeMean
+    | OwnModelCopied
+    | Meet
+    | Flush
+    | DropUnsent
+    | AskForCommonModel
+    | LendBase
+    | HoldCommonModel
+    | ReclaimBase
+    | ExpectRestored
+    | LoadRestored
+)
+decode = msgspec.msgpack.Decoder[Command](Command).decode

@@ -1,0 +1,184 @@
+"""Give a script the workers' common model, and its own one back before the next step.
+
+The common model passes through the shared memory `base`, so it needs no further copy. `BaseUse`
+names the states of that memory.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+import numpy as np
+
+from decent.dynamics import system_on
+from decent.dynamics.outer import ANCHOR
+from decent.errors import ConfigError
+from decent.files.worker_log import say
+from decent.runtime.shared import answers, commands
+from decent.runtime.shared.communicator_process import CommunicatorProcess, CommunicatorSpec
+from decent.runtime.shared.locks import TrainingLock
+from decent.runtime.shared.shared_state import SharedState
+from decent.runtime.shared.waiting import Reminder
+from decent.runtime.training_process.model_sync import (
+    BaseUse,
+    ModelSync,
+)
+from decent.runtime.training_process.session.alone import Vector
+from decent.runtime.world import World
+from decent.schedule import Continuous
+from decent.worker.continuous.sender import NOTABLY_UNSENT
+from decent.worker.wire import messages as m
+
+POLL_S = 0.005
+
+
+class CommonModelAccess:
+    """A training process's access to the model that all workers have, or can compute together."""
+
+    def __init__(
+        self,
+        world: World,
+        spec: CommunicatorSpec,
+        shared: SharedState,
+        communicator: CommunicatorProcess,
+        model_sync: ModelSync,
+        lock: TrainingLock,
+        meanwhile: Callable[[], None],
+    ) -> None:
+        self._world = world
+        self._spec = spec
+        self._shared = shared
+        self._communicator = communicator
+        self._model_sync = model_sync
+        self._lock = lock
+        self._meanwhile = meanwhile
+        self.limits = spec.settings.limits
+        self.keeps_common_model = isinstance(spec.schedule, Continuous)
+        """whether the workers have a common model at all times. If not, `meet` computes one"""
+
+    # meetings
+
+    def flush(self, within_s: float) -> None:
+        """Start sending the peers all changes that are still unsent (see `Sender.flush`)."""
+        self._model_sync.sync()
+        if self.keeps_common_model:
+            self._communicator.send(commands.Flush(within_s))
+
+    def meet(self) -> None:
+        """Start to compute the mean of all models after the present step (see `Worker.meet`)."""
+        self._model_sync.pause()
+        self._communicator.send(commands.LendBase())
+        self._communicator.send(commands.Meet())
+
+    @property
+    def has_much_unsent(self) -> bool:
+        """True if this worker or a peer has many changes that it has not sent yet."""
+        return self.met_step < 0 or self._shared.counters()["unsent_share"] > NOTABLY_UNSENT
+
+    @property
+    def exchanged_bytes(self) -> float:
+        """The payload that this worker has sent and received so far."""
+        counters = self._shared.counters()
+        return counters["bytes_sent"] + counters["bytes_received"]
+
+    @property
+    def met_step(self) -> int:
+        """The current step if the common model has all steps (see `Worker.synchronised_step`)."""
+        return self._shared.met_step
+
+    def take_common_model(self) -> None:
+        """Load the common parameters, until `restore_own_changes`."""
+        self._model_sync.pause()
+        self._communicator.ask(commands.HoldCommonModel(), answers.CommonModelHeld)
+        self._model_sync.load_base()
+
+    def restore_own_changes(self, keeps_mean: bool = False) -> None:
+        """Add this worker's own changes to the model again, if they were set aside.
+
+        With `keeps_mean`, the result of `meet` can be taken again until the next step is counted.
+        """
+        if not self._model_sync.is_paused:
+            return
+        if self._model_sync.base_use is not BaseUse.COMMON_MODEL:  # the wait was interrupted
+            self.take_common_model()
+        self._communicator.ask(commands.ReclaimBase(keeps_mean), answers.BaseReturned)
+        self._model_sync.resume()
+
+    # weights that the script has replaced
+
+    def set_model_aside(self) -> None:
+        """Keep the model apart from all exchanges, because the script has replaced its weights."""
+        self._communicator.ask(commands.ReclaimBase(keeps_result=False), answers.BaseReturned)
+        self._model_sync.set_aside()
+
+    def expect_restored(self) -> None:
+        """Stop gossiping until `load_restored`."""
+        self._communicator.send(commands.ExpectRestored())
+
+    def load_restored(self) -> None:
+        """Let the exchanges go on from the model that was set aside."""
+        self._communicator.ask(commands.LoadRestored(), answers.Restored)
+        self._model_sync.resume()
+
+    def end_without_model(self, drops_rest: bool) -> None:
+        """Stop copying the model to the shared vector, and give the merge the memory `base`.
+
+        With `drops_rest`, also discard the changes that were not sent yet.
+        """
+        self._model_sync.start_one_way_sync()
+        self._communicator.send(commands.LendBase())
+        if drops_rest and self.keeps_common_model:
+            self._communicator.send(commands.DropUnsent())
+
+    # a copy, for `Gossip.averaged`
+
+    def copy(self, training: m.Training) -> Vector:
+        """Return the common parameters: the continuous average, DiLoCo's anchor, or a mean.
+
+        `training` is what this worker has last reported of its progress.
+        """
+        if self.keeps_common_model:
+            return self._read_pieces()
+        slots = system_on(self._spec.dynamics, self._spec.topology).slots
+        if ANCHOR not in slots and self._spec.settings.shares_progress:
+            return self._mean_of_all_models(training)
+        if ANCHOR not in slots:
+            raise ConfigError(
+                f"averaged() is not available: the dynamics {self._spec.dynamics.name!r} keep no "
+                "averaged model",
+                remedy='use the averaging "gossip", or the dynamics "diloco"',
+            )
+        with self._lock.holding_lock_only():
+            anchor: Vector = self._shared.state[slots.index(ANCHOR)].copy()
+        return anchor
+
+    def _mean_of_all_models(self, training: m.Training) -> Vector:
+        """Wait for a meeting, in which the other workers take part without their scripts."""
+        step = max(0, self._shared.steps + training.ahead)
+        self._model_sync.sync()
+        self._communicator.send(commands.Progress(training, at_once=False))
+        if step:
+            self._communicator.send(commands.Meet())
+        with Reminder(self._world.me, self._world.report) as reminder:
+            while abs(self.met_step) != step:
+                reminder.remind(f"waiting for the mean of all models at step {step}")
+                self._communicator.check()
+                self._meanwhile()
+                time.sleep(POLL_S)
+        if self.met_step < 0:
+            say(f"worker {self._world.me}: it has missed the mean, so averaged() has its own model")
+        return self._read_pieces()
+
+    def _read_pieces(self) -> Vector:
+        """Return the common model of continuous means, or the result of a meeting."""
+        self._communicator.send(commands.AskForCommonModel())
+        common: Vector = np.empty_like(self._shared.state[0])
+        filled = 0
+        while filled < len(common):
+            piece = self._communicator.wait_for(answers.CommonPiece)
+            if piece.start == filled:  # others are left from a call that was interrupted
+                values = np.frombuffer(piece.values, common.dtype)
+                common[filled : filled + len(values)] = values
+                filled += len(values)
+        return common

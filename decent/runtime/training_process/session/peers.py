@@ -1,0 +1,412 @@
+"""The session of a worker that exchanges parameters with peers, through a communicator process."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, cast
+
+import numpy as np
+import torch
+from torch.optim import Optimizer
+
+from decent.dynamics import system_on, with_schedule
+from decent.errors import ConfigError, ModelError
+from decent.files.records import Status
+from decent.files.worker_log import say
+from decent.learning import disagreement
+from decent.learning.optimizer import check_step_size
+from decent.model.inventory import ParameterInventory
+from decent.model.run_adapters import has_adapters
+from decent.model.vector import load_vector, to_vector
+from decent.runtime.data.leases import Neighbour
+from decent.runtime.shared import answers, commands
+from decent.runtime.shared.communicator_process import CommunicatorProcess, CommunicatorSpec
+from decent.runtime.shared.locks import TrainingLock, TurnCounter
+from decent.runtime.shared.waiting import IF_STUCK
+from decent.runtime.training_process import async_model_sync, common_start
+from decent.runtime.training_process.async_model_sync import AsyncModelSync
+from decent.runtime.training_process.model_sync import (
+    ATTACHED_SHARE,
+    ModelSync,
+    ParameterAccess,
+)
+from decent.runtime.training_process.optimizer_hooks import OptimizerHooks
+from decent.runtime.training_process.session.alone import Session, T, Vector
+from decent.runtime.training_process.session.common_model import CommonModelAccess
+from decent.runtime.training_process.session.means import Means
+from decent.runtime.training_process.session.steps import StepEnd
+from decent.runtime.world import World
+from decent.schedule import Continuous
+from decent.transport import configured
+from decent.worker import CheckpointSpan, Limits
+from decent.worker.ledger.probes import RandomProjections, StepMeter
+from decent.worker.memos import ReceivedMemo
+from decent.worker.wire import messages as m
+
+ANSWER_S = 30.0
+"""how long the communicator may take to answer, beyond what it waits for itself"""
+MANY_STEPS = 20
+"""local steps after which a worker is expected to have changed its model, and to have sent that"""
+COPY_S = 5.0
+"""time in which the parameters of any model reach the communicator"""
+
+
+class PeerSession(Session):
+    """The session of a worker that exchanges parameters with peers through a communicator.
+
+    `spec` names the neighbours, and `steps` is the number of local steps done so far.
+
+    `meanwhile` is called repeatedly while this process waits. `access` is described in `ModelSync`.
+    """
+
+    joined = True
+
+    def __init__(
+        self,
+        world: World,
+        spec: CommunicatorSpec,
+        inventory: ParameterInventory,
+        optimizers: list[Optimizer],
+        steps: int,
+        meanwhile: Callable[[], None],
+        access: ParameterAccess | None = None,
+    ) -> None:
+        check_step_size(spec.dynamics, optimizers)
+        system = system_on(with_schedule(spec.dynamics, spec.schedule), spec.topology)
+        has_residual = bool(system.residual.any())
+        if has_residual and access is not None:
+            raise ConfigError(
+                f"dynamics {spec.dynamics.name!r} changes gradients, which is not possible if "
+                "several processes train a worker",
+                remedy="use other dynamics, such as a2cid2",
+            )
+        self._world = world
+        self._model = inventory.model
+        self._is_finishing = False
+        self._training = m.Training()
+        self._has_asked = False
+        """whether an answer about the neighbours is under way"""
+        self._began_s = 0.0
+        """when training began, in seconds of the trace"""
+        self._first_step = steps
+        """the local steps before it began in this process"""
+        self._shared = shared = spec.shared_state()
+        self._strides: StepMeter | None = None
+        if spec.audited_chunks is not None:
+            self._strides = StepMeter(
+                shared.state[0],
+                spec.settings.limits.chunk,
+                spec.audited_chunks,
+                RandomProjections(spec.settings.seed),
+                shared.step_sums,
+            )
+        self._lock = TrainingLock(shared.fd, TurnCounter(shared) if spec.record else self._strides)
+        self._model_sync = self._make_model_sync(inventory, access, spec.record or has_residual)
+        if world.is_attached:
+            self._model_sync.max_share = ATTACHED_SHARE
+            if len(optimizers) == 1:
+                self._model_sync.use_one_pass()
+        is_continuous = isinstance(spec.schedule, Continuous)
+        # With continuous means it is nearly the merged model, and a large one takes long to write.
+        is_large = shared.state[0].nbytes > configured.WHOLE_MERGE_BYTES[False]
+        self.saves_own_model = not (is_continuous and is_large)
+        uses_writes = system.at_means or is_continuous
+        if uses_writes and not spec.record:  # a replay could not repeat when they are seen
+            self._model_sync.watch_writes()
+        self._hooks = OptimizerHooks(
+            inventory,
+            optimizers,
+            self._model_sync,
+            shared,
+            self._lock,
+            has_residual,
+            warns=not world.is_attached,
+        )
+        self.waits_s = self._lock.waits_s
+        self.wait_ms = self._lock.wait_ms
+        self.notes = self._hooks.notes
+
+        # The communicator loads and times its kernels while the models are compared.
+        undecided = replace(spec, adopts=None)
+        self._communicator = CommunicatorProcess(undecided, shared, meanwhile, world.lock)
+        try:
+            comparison = common_start.compare_with_first_worker(
+                world, inventory, disagreement.describe_setup(optimizers), shared, meanwhile
+            )
+            shared.state[1:] = spec.dynamics.initial(shared.state[0])[1:]
+        except BaseException:
+            self._communicator.close()
+            raise
+        self.warnings = [
+            *comparison.warnings,
+            *disagreement.find_outside_parameters(inventory, optimizers),
+        ]
+        """about ways in which the workers do not train the same"""
+        self._spec = replace(spec, adopts=comparison.adopts)
+        shared.begin(steps)
+        self._communicator.send(commands.Begin(comparison.adopts))
+        self.pid = self._communicator.pid
+        parts = shared, self._communicator, self._model_sync
+        self.step_end = StepEnd(world, self.limits, *parts, self._hooks, self._lock)
+        self.common_model = CommonModelAccess(world, self._spec, *parts, self._lock, meanwhile)
+        self._means = Means(world, shared, self._communicator)
+        self._hooks.register()
+
+    def _make_model_sync(
+        self, inventory: ParameterInventory, access: ParameterAccess | None, every_step: bool
+    ) -> ModelSync:
+        copies = async_model_sync.copies_for(inventory, access is not None)
+        if copies is None:
+            return ModelSync(inventory, self._shared, self._lock_part, access, every_step)
+        every_step = every_step or access is not None  # other processes do not see the demand
+        return AsyncModelSync(
+            inventory, self._shared, self._lock_part, copies, access, every_step=every_step
+        )
+
+    @contextmanager
+    def _lock_part(self, span: slice) -> Iterator[None]:
+        """Hold the lock while only this part of the vector changes."""
+        if self._strides is None:
+            with self._lock:
+                yield
+        else:
+            with self._lock.holding_lock_only(), self._strides.restrict_to(span):
+                yield
+
+    def _copy_to_model(self) -> None:
+        """Copy the vector, which the communicator has changed, to the model."""
+        with self._lock.holding_lock_only():
+            self._model_sync.copy_to_model()
+
+    def start(self) -> int:
+        """Wait for the neighbours; return the number of local steps done so far.
+
+        A worker that rejoins without a checkpoint takes that number from a neighbour.
+        """
+        patience_s = self._spec.settings.limits.start_s + ANSWER_S
+        if self._spec.rejoins or self._spec.adopts:  # a large model may take long to arrive
+            patience_s = math.inf
+        ready = self._communicator.wait_for(answers.Ready, patience_s)
+        steps = ready.steps
+        self.joined_at = ready.step
+        self._began_s = self._now_s()
+        self._first_step = steps
+        self._shared.begin(steps)
+        if self._world.span is not None or self._world.rejoins or self._spec.adopts:
+            self._copy_to_model()
+        if self._spec.adopts:
+            say(
+                f"worker {self._world.me}: its initial parameters differed from worker 0's, which "
+                'replace them (init = "own" keeps each worker\'s)'
+            )
+        return steps
+
+    @property
+    def lr_factor(self) -> float:
+        return self._model_sync.lr_factor
+
+    @property
+    def leader_progress(self) -> float:
+        return self._shared.leader_progress
+
+    @property
+    def is_finishing(self) -> bool:
+        return self._is_finishing or bool(self._shared.finishing)
+
+    def tell_values(self, values: Mapping[str, float]) -> None:
+        numbers = {name: float(value) for name, value in values.items()}
+        self._communicator.try_send(commands.StepValues(numbers))
+
+    def finish(self) -> None:
+        self._is_finishing = True
+        self._communicator.send(commands.Finish())
+
+    def tell_progress(self, training: m.Training, at_once: bool) -> bool:
+        self._training = training
+        return self._communicator.try_send(commands.Progress(training, at_once))
+
+    def neighbours(self, wait_s: float | None) -> tuple[m.Progress, dict[int, Neighbour]] | None:
+        communicator = self._communicator
+        if self._has_asked and wait_s is None:  # that answer may be old
+            communicator.wait_for(answers.Peers)
+            self._has_asked = False
+        answer: answers.Peers | None
+        if wait_s is None:
+            answer = communicator.ask(commands.AskForPeers(), answers.Peers)
+        else:
+            self._has_asked = self._has_asked or communicator.try_send(commands.AskForPeers())
+            answer = communicator.receive_message(answers.Peers, wait_s)
+        if answer is None:
+            return None
+        self._has_asked = False
+        return answer.own, answer.peers
+
+    def step(self, thorough: bool) -> None:
+        self.common_model.restore_own_changes()
+        self.step_end.run(thorough)
+
+    def sync(self) -> None:
+        self._model_sync.sync()
+
+    def end_training(self) -> dict[str, Any]:
+        steps = self._shared.steps - self._first_step
+        copied = max(0, self._model_sync.copied_step - self._first_step)
+        shared = self._shared.counters()["shared_steps"] - self._first_step
+        self._model_sync.sync()
+        if not self._model_sync.model_changed:
+            is_expected = steps >= MANY_STEPS and self._world.config.script.is_set
+            return {"unchanged": True} if is_expected else {}
+        lacking_s = (self._now_s() - self._began_s) * (shared - copied) / max(1, steps)
+        if shared - copied > max(MANY_STEPS, steps / 2) and lacking_s > COPY_S:
+            return {"stale_since": copied and copied + self._first_step}
+        return {}
+
+    def checkpoint_step(self, last: int, every: int) -> float:
+        return self._shared.cut_step
+
+    def checkpoint(
+        self, copy: Callable[[], T], last: CheckpointSpan
+    ) -> tuple[T, CheckpointSpan | None]:
+        self._communicator.send(commands.TakeCheckpoint())
+        return copy(), self._communicator.wait_for(answers.Checkpoint, ANSWER_S).span
+
+    def merge(self, weight: float, keep_own: Callable[[], None]) -> list[int]:
+        self._hooks.check_trained()
+        if not self._spec.record:  # a replay repeats each synchronisation
+            self.common_model.end_without_model(drops_rest=False)
+        self._means.begin_merge(weight)
+        self._copy_to_model()
+        vector = self._shared.state[0]
+        layout = self._model_sync.layout
+        own = vector.copy() if has_adapters(layout) else vector
+        keep_own()  # the model may be a view of the vector, which the result replaces
+        merge = self._means.end_merge()
+        self.merged_weight = merge.weight
+        self._model_sync.replace_parameters(self._with_adapters(layout, vector, own, merge.weight))
+        self._stop_sync()
+        return merge.among
+
+    @contextmanager
+    def averaged(self) -> Iterator[None]:
+        if self._means.merged:  # the model is the mean of all
+            yield
+            return
+        common = self.common_model.copy(self._training)
+        own = to_vector(self._model)
+        with self._model_sync.changing_model():
+            load_vector(self._model, common)
+        try:
+            yield
+        finally:
+            with self._model_sync.changing_model():
+                load_vector(self._model, own)
+
+    @property
+    def limits(self) -> Limits:
+        """The communicator's timeouts and sizes."""
+        return self._spec.settings.limits
+
+    @property
+    def communicator_cpu_s(self) -> float:
+        return self._shared.cpu_ms / 1000
+
+    def exchange(
+        self, outgoing: Mapping[int, bytes], senders: Sequence[int], label: int
+    ) -> dict[int, bytes]:
+        """Send a parcel to each peer in `outgoing`, and wait for one from each of the `senders`.
+
+        Both ends of a parcel give the same `label`. Raises RuntimeFault if any peer is lost.
+        """
+        command = commands.ExchangeParcels(dict(outgoing), [*senders], label)
+        answer = self._communicator.ask(command, answers.Parcels)
+        if answer.parcels is None:
+            while answer.parcels is None:
+                doing = f"waiting for worker {' and '.join(map(str, answer.awaited))}"
+                say(f"worker {self._world.me}: {doing}. {IF_STUCK}")
+                self._world.report({"doing": doing})
+                answer = self._communicator.wait_for(answers.Parcels)
+            self._world.report({"doing": ""})
+        return answer.parcels
+
+    def send_memo(self, receivers: Sequence[int], name: int, content: bytes) -> None:
+        """Send peers a memo, which may be lost."""
+        self._communicator.send(commands.SendMemo([*receivers], name, content))
+
+    def take_memos(self) -> list[ReceivedMemo]:
+        """Return the peers' memos that have come since the last call."""
+        return self._communicator.ask(commands.AskForMemos(), answers.Memos).memos
+
+    def shared_parameters(self) -> dict[int, torch.Tensor]:
+        """Return each parameter's part of the shared vector, by the parameter's `id`."""
+        layout = self._model_sync.layout
+        parameters = self._model_sync.parameters.values()
+        parts = zip(parameters, layout.parts(self._shared.state[0]), layout.shapes, strict=True)
+        return {id(each): torch.from_numpy(part).view(shape) for each, part, shape in parts}
+
+    def leave(self, within_s: float) -> list[int]:
+        self.common_model.restore_own_changes()
+        self._model_sync.sync()
+        left = self._communicator.ask(commands.Leave(within_s), answers.Left, within_s + ANSWER_S)
+        self._copy_to_model()
+        self._stop_sync()
+        return left.reached
+
+    def remember_model(self) -> None: ...
+
+    def restore_model(self) -> None:
+        raise ModelError(
+            "merge() was called with samples or batches after the end of the with block, which has "
+            "merged already",
+            remedy="call it in the last line of the block",
+        )
+
+    def mean(self, vector: Vector, weight: float) -> Vector:
+        """Return the weighted mean over all merged workers, in two rounds.
+
+        Messages have the precision of the model. The second round averages what was rounded off, so
+        the error is relative to the differences between workers, not to the values themselves.
+        """
+        rough = self.low_precision_mean(vector, weight)
+        rest = np.subtract(vector, rough, where=np.isfinite(rough), out=np.zeros_like(rough))
+        return rough + self.low_precision_mean(rest, weight)
+
+    def low_precision_mean(self, vector: Vector, weight: float) -> Vector:
+        return self._means.mean(vector, weight)
+
+    def check_complete_mean(self) -> None:
+        self._means.check_complete_mean()
+
+    def begin_measurements(self) -> None:
+        self._means.begin_measurements()
+
+    def status(self) -> Status:
+        counters = self._shared.counters()
+        exchanges = round(counters["started"] + counters["answered"] + counters["means"])
+        zero = time.time() - self._now_s()
+        exchanged_at = {
+            peer: round(zero + max(exchanged_s, self._began_s), 3)
+            for peer, exchanged_s in self._shared.exchanged_s().items()
+        }
+        return {
+            **cast(Status, counters),
+            "exchanges": exchanges,
+            "exchanged_at": exchanged_at,
+            "waited_s": self._lock.waited_s,
+            "unfinished_s": self._shared.unfinished_s(),
+        }
+
+    def _now_s(self) -> float:
+        """Return the seconds since the run's trace began."""
+        return time.perf_counter() - self._world.origin_s
+
+    def close(self) -> dict[str, Any]:
+        self._stop_sync()
+        return self._communicator.close()
+
+    def _stop_sync(self) -> None:
+        self._hooks.close()
+        self._model_sync.close()

@@ -1,0 +1,106 @@
+"""End a local step: synchronise the model, count the step, and wait where that pays."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+
+from decent.runtime.shared.communicator_process import CommunicatorProcess
+from decent.runtime.shared.locks import TrainingLock
+from decent.runtime.shared.shared_state import SharedState
+from decent.runtime.training_process.model_sync import (
+    ModelSync,
+)
+from decent.runtime.training_process.optimizer_hooks import OptimizerHooks
+from decent.runtime.world import World
+from decent.worker import Limits
+
+LEAD = 8
+"""steps by which training may be ahead of the work that its communicator has to do"""
+LEAD_WAIT_S = 0.02
+"""the longest wait of a step that is further ahead"""
+POLL_S = 0.0005
+
+
+class StepEnd:
+    """What a worker with peers does after each optimizer step."""
+
+    def __init__(
+        self,
+        world: World,
+        limits: Limits,
+        shared: SharedState,
+        communicator: CommunicatorProcess,
+        model_sync: ModelSync,
+        hooks: OptimizerHooks,
+        lock: TrainingLock,
+    ) -> None:
+        self._world = world
+        self._limits = limits
+        self._shared = shared
+        self._communicator = communicator
+        self._model_sync = model_sync
+        self._hooks = hooks
+        self._lock = lock
+        self.overlap_s = 0.0
+        """the time in each step that the host and a GPU work in parallel, unless it waits"""
+        self._copying_s = deque[float](maxlen=3)
+        """what the latest waits for peers have cost in copies of the model"""
+
+    def run(self, thorough: bool) -> None:
+        """Count a local step. With `thorough`, check model and communicator too."""
+        if self.waits_for_peers:
+            self._step_with_peers(thorough)
+        else:
+            self._model_sync.step(thorough)
+            self._count_step()
+            if self._limits.keeps_ratio:
+                self._wait_for_exchanges()
+        if not self._world.is_attached:  # whose workers keep together by `worker.parts`
+            self._wait_for_communicator()
+        if thorough:
+            self._communicator.check()
+
+    def _count_step(self) -> None:
+        self._hooks.count_step()
+        self._shared.pause_us = 1e6 * (min(self._copying_s, default=0.0) + self.overlap_s)
+        if self._shared.count_step(time.perf_counter() - self._world.origin_s):
+            self._communicator.wake()
+
+    @property
+    def mixed_workers(self) -> int:
+        """The number of workers that share the noise of a step (see `MixingMeter`)."""
+        return max(1, self._shared.mixed_workers)
+
+    @property
+    def waits_for_peers(self) -> bool:
+        """True if the current step will wait for its exchanges (see `worker.step_wait`)."""
+        return self._shared.wait_us > 0 and self._model_sync.can_hand_over
+
+    def _step_with_peers(self, thorough: bool) -> None:
+        """End a step, and give the model the result of its exchanges if that comes in time."""
+        shared = self._shared
+        if thorough:
+            self._model_sync.check()
+        copying_s = self._model_sync.hand_over_step()
+        self._count_step()
+        self._wait_for_exchanges()
+        start_s = time.perf_counter()
+        if shared.mixed_step == shared.steps:
+            with self._lock.holding_lock_only():
+                self._model_sync.copy_to_model()
+        self._copying_s.append(copying_s + time.perf_counter() - start_s)
+
+    def _wait_for_exchanges(self) -> None:
+        shared = self._shared
+        start_s = time.perf_counter()
+        while shared.mixed_step != shared.steps:
+            if time.perf_counter() > start_s + 1e-6 * shared.wait_us:  # 0 if nobody is awaited
+                break
+            time.sleep(POLL_S)
+
+    def _wait_for_communicator(self) -> None:
+        """Keep very short steps from outrunning a communicator that waits for a core."""
+        until_s = time.perf_counter() + LEAD_WAIT_S
+        while self._shared.steps - self._shared.wake_step > LEAD and time.perf_counter() < until_s:
+            time.sleep(POLL_S)
