@@ -173,7 +173,7 @@ $(BASE): pyproject.toml $(CONSTRAINTS) | $(if $(TORCH_BUILD),same-build)
 	@$(INSTALL_TORCH)
 	@echo "installing the other libraries: about 200 MB"
 	@$(PIP) -e .
-	@$(BIN)/python -c 'import decent.worker.kernels'  # compiles them, as a first run would
+	@$(BIN)/python -c 'import decent.worker.codes.kernels'  # compiles them, as a first run would
 	@touch $@
 
 $(TEST): $(BASE)

@@ -207,9 +207,13 @@ MODULES: dict[str, str] = {
     "decent.trust": "decent.inputs.trust",
     "decent.validation": "decent.inputs.validation",
     "decent.worker.checkpointed": "decent.worker.stored_fields",
+    "decent.worker.continuous.common": "decent.worker.codes.common",
+    "decent.worker.continuous.dense": "decent.worker.codes.dense",
+    "decent.worker.continuous.sparse": "decent.worker.codes.sparse",
     "decent.worker.exchange": "decent.worker.pairs",
     "decent.worker.exchange.codecs": "decent.worker.codecs",
     "decent.worker.exchange.quantizer": "decent.worker.quantizer",
+    "decent.worker.kernels": "decent.worker.codes.kernels",
     "decent.worker.merge": "decent.worker.means",
     "decent.worker.merge.means": "decent.worker.means.intervals",
 }

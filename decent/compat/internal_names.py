@@ -350,7 +350,7 @@ BY_MODULE: dict[str, dict[str, str]] = {
         "Share": "UpdateWeight",
         "share_of": "update_weight_of",
     },
-    "worker.continuous.sparse": {
+    "worker.codes.sparse": {
         "Encoded": "EncodedVector",
         "Sparse": "SparseVector",
         "share_for": "density_for_bits",
@@ -543,7 +543,7 @@ BY_CLASS: dict[str, dict[str, str]] = {
     "transport.proxy:Proxy": {"refresh": "close_stale_connections"},
     "transport.zeromq:ZeroMQ": {"knows": "has_route_to", "learn": "remember_route"},
     "worker.context:Context": {"count_far_change": "count_outlier_update"},
-    "worker.continuous.common:CommonModel": {"add_run": "add_at_offset"},
+    "worker.codes.common:CommonModel": {"add_run": "add_at_offset"},
     "worker.continuous.history:UpdateHistory": {
         "between": "updates_between",
         "forget": "evict_acknowledged",

@@ -4,8 +4,8 @@ A recording cannot be upgraded. It says when a worker has read the clock and whi
 sent, so a replay has to follow the protocol of the release that wrote it. `PROTOCOLS` describes
 these for each earlier format whose workers sent other messages.
 
-If a change of the protocol alters which messages are sent or when, give it a value in
-`worker.Limits` that restores the earlier behaviour, and set that value here. A recording says its
+If a change of the protocol alters which messages are sent or when, give it a switch in
+`Rules` that restores the earlier behaviour, and set that switch here. A recording says its
 format and not its protocol, so raise `FORMAT` with `frames.VERSION`, unless it was raised since the
 last release, and describe the former format here.
 
@@ -18,12 +18,104 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 
 from decent.compat import KEY, check_format_number
+from decent.compat.renamed import warn
 
+T = TypeVar("T")
 WITHOUT_NUMBER = 2
 """the format of a recording that does not begin with its number"""
+
+
+class Rules(NamedTuple):
+    """The rules that earlier releases lacked, under the format that first had each.
+
+    The defaults are today's protocol. Only the replay of an old recording has other values.
+    """
+
+    # format 3
+    calls_to_means: bool = True
+    """the first worker that begins a mean calls the others (see `uncalled_means`)"""
+
+    # format 4
+    screens: bool = True
+    """workers report their changes before a mean, so that some may be left out"""
+    skips_silent: bool = True
+    """means during the run continue without a peer that is silent, and not yet dead"""
+
+    # format 5
+    waits_before_training: bool = True
+    """a worker that is ready may wait for others, so its first step is not timed"""
+    allows_for_delays: bool = True
+    """continuous means allow for changes that a busy worker measures or judges late"""
+    corrects_drift: bool = True
+    """continuous means correct drift, if their schedule asks for it"""
+    has_collectors: bool = True
+    """a large run with continuous means may send its changes through collectors"""
+
+    # format 6
+    holds_own_part: bool = True
+    """a worker keeps what it has sent until its peers' updates arrive (see `held`)"""
+    overtime: float = 1.0
+    """the share of the training's time for which the end may send changes, until `shortens_ends`"""
+
+    # format 8
+    probes: bool = True
+    """a chunk is sent again only after a probe has shown it to be lost (see `flow`)"""
+    overlaps_means: bool = False
+    """two means of a model with one chunk could be open at once"""
+    informs_schedule: bool = True
+    """a user's schedule can read distances, changes and losses"""
+    rounds_lone_merge: bool = True
+    """the merge has 16 bits if it comes before the first of the periodic means"""
+    finds_slow_edges: bool = True
+    """the trees of a mean avoid edges with long round trips"""
+    lists_members: bool = True
+    """workers that are not all connected keep a list of the members"""
+    settles_in_turns: bool = True
+    """only one end of a new edge sends in each of its first exchanges"""
+    screens_gossip: bool = True
+    """a gossiping worker has the weight 0 while its steps are far too large"""
+
+    # format 9
+    merges_in_order: bool = True
+    """a merge sends its lowest chunks first, so that few are under way at a time"""
+    sends_factors: bool = True
+    """gossip sends low-rank factors on slow links (see `gossip.choice`)"""
+    shortens_ends: bool = True
+    """means on slow links are coarse, and take the place of the `overtime`"""
+    asks_once: bool = True
+    """one end of an edge starts all of DADAO's exchanges, and a peer's mean always takes the place
+    of the next own one"""
+
+    asks_about_missed: bool = True
+    """has no effect, and stays for programs that give it"""
+
+
+class _FormerField(NamedTuple):
+    name: str
+
+    def __get__(self, limits: Any, owner: type) -> Any:
+        warn(f"Limits.{self.name}", f"Limits.rules.{self.name}")
+        return getattr(Rules() if limits is None else limits.rules, self.name)
+
+
+def with_former_fields(limits: type[T]) -> type[T]:
+    """Let the class `Limits` take and show each rule under its own name, as it did up to 0.8.0."""
+    initialise = limits.__init__
+
+    def take_rules(self: Any, *args: Any, **given: Any) -> None:
+        if former := {name: given.pop(name) for name in Rules._fields if name in given}:
+            for name in former:
+                warn(f"Limits({name}=…)", f"Limits(rules=Rules({name}=…))")
+            given["rules"] = given.get("rules", Rules())._replace(**former)
+        initialise(self, *args, **given)
+
+    setattr(limits, "__init__", take_rules)  # noqa: B010
+    for name in Rules._fields:
+        setattr(limits, name, _FormerField(name))
+    return limits
 
 
 @dataclass(frozen=True)
@@ -32,13 +124,14 @@ class Protocol:
 
     version: int
     """the protocol version, which is part of every fingerprint"""
-    limits: Mapping[str, Any]
-    """values of `worker.Limits` with which a worker behaves as it did then"""
+    rules: Rules
     fields: Mapping[str, tuple[str, ...]]
     """for each kind of message with a payload: its fields, in their order on the wire. Other
     messages are compared by kind, receiver and order only"""
+    limits: Mapping[str, Any] = field(default_factory=dict)
+    """the values of `worker.Limits` that were different"""
     nested_fields: Mapping[str, tuple[str, ...]] = field(default_factory=lambda: _NESTED_FIELDS_8)
-    """the same for the structs inside these messages, by the name of their class"""
+    """the `fields` of the structs inside messages, by the name of their class"""
     dynamics: Callable[[Any], Any] = lambda dynamics: dynamics
     """returns a dynamics as workers used it then"""
     has_earlier_step_sizes: bool = False
@@ -93,45 +186,34 @@ _NESTED_FIELDS_8: dict[str, tuple[str, ...]] = {
     "Verdict": ("held", "dropped", "suspect", "outdated", "plain", "slow"),
 }
 
-_LIMITS_8: dict[str, Any] = {
-    "asks_once": False,
-    "merges_in_order": False,
-    "sends_factors": False,
-    "shortens_ends": False,
-}
-_LIMITS_7 = _LIMITS_8 | {
-    "probes": False,
-    "overlaps_means": True,
-    "keeps_ratio": False,
-    "informs_schedule": False,
-    "rounds_lone_merge": False,
-    "finds_slow_edges": False,
-    "lists_members": False,
-    "settles_in_turns": False,
-    "screens_gossip": False,
-}
-_LIMITS_5 = _LIMITS_7 | {
-    "dense_from": math.inf,
-    "holds_own_part": False,
-    "overtime": 0.0,
-    "prompt_statuses": 0,
-}
-_LIMITS_4 = _LIMITS_5 | {
-    "allows_for_delays": False,
-    "corrects_drift": False,
-    "has_collectors": False,
-}
-_LIMITS_3 = _LIMITS_7 | {"screens": False, "skips_silent": False}
-_LIMITS_2 = _LIMITS_3 | {"beats_per_answer": 1, "trees": 1, "calls_to_means": False}
+_RULES_8 = Rules(asks_once=False, merges_in_order=False, sends_factors=False, shortens_ends=False)
+_RULES_7 = _RULES_8._replace(
+    probes=False,
+    overlaps_means=True,
+    informs_schedule=False,
+    rounds_lone_merge=False,
+    finds_slow_edges=False,
+    lists_members=False,
+    settles_in_turns=False,
+    screens_gossip=False,
+)
+_RULES_5 = _RULES_7._replace(holds_own_part=False, overtime=0.0)
+_RULES_4 = _RULES_5._replace(allows_for_delays=False, corrects_drift=False, has_collectors=False)
+_RULES_3 = _RULES_7._replace(screens=False, skips_silent=False)
+_RULES_2 = _RULES_3._replace(calls_to_means=False)
+
+_LIMITS_7: dict[str, Any] = {"keeps_ratio": False}
+_LIMITS_5 = _LIMITS_7 | {"dense_from": math.inf, "prompt_statuses": 0}
+_LIMITS_2 = _LIMITS_7 | {"beats_per_answer": 1, "trees": 1}
 
 PROTOCOLS = {
-    2: Protocol(version=9, limits=_LIMITS_2, fields=_FIELDS_2, dynamics=_Format2Dynamics),
-    3: Protocol(version=10, limits=_LIMITS_3, fields=_FIELDS_3),
-    4: Protocol(version=11, limits=_LIMITS_4, fields=_FIELDS_4, has_earlier_step_sizes=True),
-    5: Protocol(version=14, limits=_LIMITS_5, fields=_FIELDS_5, has_earlier_step_sizes=True),
-    6: Protocol(version=15, limits=_LIMITS_7, fields=_FIELDS_5),
-    7: Protocol(version=18, limits=_LIMITS_7, fields=_FIELDS_7),
-    8: Protocol(version=19, limits=_LIMITS_8, fields=_FIELDS_8),
+    2: Protocol(9, _RULES_2, _FIELDS_2, _LIMITS_2, dynamics=_Format2Dynamics),
+    3: Protocol(10, _RULES_3, _FIELDS_3, _LIMITS_7),
+    4: Protocol(11, _RULES_4, _FIELDS_4, _LIMITS_5, has_earlier_step_sizes=True),
+    5: Protocol(14, _RULES_5, _FIELDS_5, _LIMITS_5, has_earlier_step_sizes=True),
+    6: Protocol(15, _RULES_7, _FIELDS_5, _LIMITS_7),
+    7: Protocol(18, _RULES_7, _FIELDS_7, _LIMITS_7),
+    8: Protocol(19, _RULES_8, _FIELDS_8),
 }
 """the earlier protocols, by format version"""
 

@@ -30,7 +30,8 @@ from decent.topology.capacity import VALUE_BITS, exchange_times, merge_s
 from decent.topology.edges import Edge
 from decent.worker import Limits, codecs, spanning_trees
 from decent.worker.codecs import Codec
-from decent.worker.continuous import budget, dense, sender, sparse
+from decent.worker.codes import dense, sparse
+from decent.worker.continuous import budget, sender
 from decent.worker.means.intervals import PARTS
 
 MEASURING_S = 2.0

@@ -10,7 +10,7 @@ import numpy as np
 from decent.topology import Topology
 from decent.topology.capacity import VALUE_BITS, merge_s
 from decent.worker import Limits
-from decent.worker.continuous import dense
+from decent.worker.codes import dense
 from decent.worker.costs import Costs
 from decent.worker.gossip.edge import PIECES
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from decent.compat.tape import Rules, with_former_fields
 from decent.errors import RuntimeFault
 from decent.schedule.readings import Outcome
 from decent.worker.bandwidth import TokenBucket
@@ -30,6 +31,7 @@ MAX_TRACED_REFUSALS = 100
 """refusals that are written to the trace; a stranger that keeps trying must not fill the disk"""
 
 
+@with_former_fields
 @dataclass(frozen=True)
 class Limits:
     """Bounds on what a worker waits for, stores and sends. Times are in seconds."""
@@ -58,28 +60,12 @@ class Limits:
     """time in which a peer has to appear at the start"""
     trees: int = 64
     """maximum number of spanning trees that the chunks of a mean use in turn"""
-    calls_to_means: bool = True
-    """whether the first worker that begins a mean calls the others (see `uncalled_means`)"""
     retry_s: float = 1.0
     """interval at which the merge repeats messages without an effect"""
     retry_least_s: float = 0.25
     """minimum time beyond the mean round trip before a chunk is sent again; doubles every time"""
     retry_most_s: float = 8.0
     """maximum time before a chunk is sent again, unless replies take longer"""
-    screens: bool = True
-    """whether workers report their changes before a mean, so that some may be left out"""
-    skips_silent: bool = True
-    """whether means during the run continue without a peer that is silent, and not yet dead"""
-    asks_about_missed: bool = True
-    """has no effect, and stays for programs that give it"""
-    waits_before_training: bool = True
-    """whether a real worker that is ready may wait for others, so that its first step looks long"""
-    allows_for_delays: bool = True
-    """whether continuous means allow for changes that a busy worker measures or judges late"""
-    corrects_drift: bool = True
-    """whether continuous means may correct drift, if their schedule asks for it"""
-    has_collectors: bool = True
-    """whether a large run with continuous means may send its changes through collectors"""
     merges_whole: bool = True
     """whether the final merge after continuous means sends whole models, because that is cheap"""
     dense_from: float = 1 << 17
@@ -89,10 +75,6 @@ class Limits:
     """Such a model has about so many pieces or more, so that each arrives soon after it is read."""
     gossip_piece: int = 1 << 17
     """the fewest values in a piece of gossip in one bit, because each takes its own messages"""
-    holds_own_part: bool = True
-    """whether a worker keeps what it has sent until its peers' updates arrive (see `held`)"""
-    overtime: float = 1.0
-    """the fraction of the training's time that a script's tests may wait for unsent changes"""
     costs: Costs = field(default_factory=Costs)
     effort: float = 1.0
     """the fraction of their usual processor time that continuous means take"""
@@ -104,35 +86,12 @@ class Limits:
     """how many statuses a large run sends without its usual pause, so that link rates rise early"""
     least_effort: float = 1.0
     """Dense codes lower `effort` to this, as far as they still send each value every other step."""
-    screens_gossip: bool = True
-    """whether a gossiping worker has the weight 0 while its steps are far too large"""
-    settles_in_turns: bool = True
-    """whether only one end of a new edge sends in each of its first exchanges"""
-    probes: bool = True
-    """whether a chunk is sent again only after a probe has shown it to be lost (see `flow`)"""
-    lists_members: bool = True
-    """whether workers that are not all connected may keep a list of the members"""
-    finds_slow_edges: bool = True
-    """whether the trees of a mean avoid edges with long round trips"""
-    rounds_lone_merge: bool = True
-    """whether the merge has 16 bits if it comes before the first of the periodic means"""
-    overlaps_means: bool = False
-    """whether two means of a model with one chunk may be open at once"""
     wait: float | None = 0.0
     """the share of the time that steps may wait for exchanges; None lets `step_wait` choose"""
     keeps_ratio: bool = False
     """whether steps wait until their contacts are made (see `contacts.ratio`)"""
-    informs_schedule: bool = True
-    """whether a user's schedule can read distances, changes and losses"""
-    merges_in_order: bool = True
-    """whether a merge sends its lowest chunks first, so that few are under way at a time"""
-    sends_factors: bool = True
-    """whether gossip sends low-rank factors on slow links (see `gossip.choice`)"""
-    shortens_ends: bool = True
-    """whether means on slow links are coarse, and take the place of continuous means' overtime"""
-    asks_once: bool = True
-    """whether one end of an edge starts all of DADAO's exchanges, and a peer's mean always takes
-    the place of the next own one"""
+    rules: Rules = field(default_factory=Rules)
+    """are today's, unless a recording of an earlier release is replayed"""
 
 
 class LocalPeers:
@@ -250,7 +209,7 @@ class Context:
     """is called often during long computations, so that the driver can send heartbeats"""
     before_use: Callable[[int, bool], None] = lambda chunk, wait: None
     """is called before the parameters of a chunk are sent or mixed, so that the driver can get the
-    latest ones. If `wait` is true, it may raise Busy to be called again later"""
+    latest ones. If `wait` is true, it may raise ParametersLocked to be called again later"""
     take_written: Callable[[range], bool] = lambda chunks: False
     """returns whether a script has written to these chunks, apart from optimizer steps, since the
     last call"""

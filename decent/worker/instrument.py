@@ -21,7 +21,7 @@ class FullUpdate(Protocol):
 
 
 class DenseUpdate(FullUpdate, Protocol):
-    """The part of `continuous.dense.DenseVector` that drivers need."""
+    """The part of `codes.dense.DenseVector` that drivers need."""
 
     bits: int
     scales: Array

@@ -6,8 +6,9 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 
 from decent.worker.codecs import Codec
-from decent.worker.context import Limits, LocalPeers, Record
+from decent.worker.context import Context, Limits, LocalPeers, Record
 from decent.worker.costs import RunLoop, run_here
+from decent.worker.deferred import DeferredWork
 from decent.worker.ledger.ledger import Ledger
 from decent.worker.pace import StepClock
 
@@ -65,3 +66,18 @@ class Driver:
     """gives access to peers on the same machine"""
     run_loop: RunLoop = run_here
     """runs the loops of the dense code, perhaps in several threads"""
+
+
+def make_context(me: int, settings: RunSettings, driver: Driver) -> Context:
+    """Return what the parts of worker `me` share."""
+    return Context(
+        me,
+        settings.run,
+        driver.epoch,
+        settings.limits,
+        driver.clock,
+        driver.record,
+        driver.local_peers,
+        deferred=DeferredWork(driver.guard),
+        run_loop=driver.run_loop,
+    )

@@ -34,12 +34,11 @@ from decent.schedule import (
     stream,
 )
 from decent.topology import Topology
+from decent.topology.healing import HealingGraph
 from decent.worker.checkpoint import CheckpointCoordinator, CheckpointedComponent, Tree
 from decent.worker.contacts.history import ContactHistory
 from decent.worker.contacts.observer import Observer
 from decent.worker.contacts.ratio import RatioWait
-from decent.worker.context import Context
-from decent.worker.deferred import DeferredWork
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.means.reductions import FIRST_MEAN
 from decent.worker.memos import Memos
@@ -57,11 +56,12 @@ from decent.worker.peers.overlay import Overlay, graph_and_members
 from decent.worker.peers.peer import Peer, Peers
 from decent.worker.peers.staleness import Staleness
 from decent.worker.progress import ProgressTracker
-from decent.worker.setup import Driver, RunSettings
+from decent.worker.setup import Driver, RunSettings, make_context
 from decent.worker.slots import Array, Slots
 from decent.worker.step_wait import StepWait
 from decent.worker.wire import messages as m
 
+Graph = Topology | HealingGraph
 USES_STATE = m.ChunkRequest, m.Reply, m.Decline, m.Mix, m.Show, m.Shown, m.Rounded
 """messages that cannot be handled while the optimizer uses the state"""
 
@@ -84,96 +84,111 @@ class Worker:
     ) -> None:
         settings = settings or RunSettings()
         driver = driver or Driver()
-        clock = driver.clock
-        codec = settings.codec
-        dynamics = with_schedule(dynamics, schedule)
         self.topology = topology
-        self.dynamics = dynamics
+        self.dynamics = with_schedule(dynamics, schedule)
         self.steps = settings.steps
         self.ledger = driver.ledger
-        self.deferred = DeferredWork(driver.guard)
-        self.context = context = Context(
-            me,
-            settings.run,
-            driver.epoch,
-            settings.limits,
-            clock,
-            driver.record,
-            driver.local_peers,
-            deferred=self.deferred,
-            run_loop=driver.run_loop,
-        )
+        self.context = context = make_context(me, settings, driver)
+        self.deferred = context.deferred
+        self._heals = settings.heals
+        self._turn = 0
+        self._has_skipped_download = False
 
-        system = system_on(dynamics, topology, codec.mixed_share)
-        check_system(dynamics.name, system, isolated=isinstance(schedule, Never))
-        self.slots = slots = Slots(state, system, context.limits.chunk)
+        system = system_on(self.dynamics, topology, settings.codec.mixed_share)
+        check_system(self.dynamics.name, system, isolated=isinstance(schedule, Never))
+        self.slots = Slots(state, system, context.limits.chunk)
         graph, members = graph_and_members(context, topology, settings)
         founder = me if members is None else me % topology.n  # a later worker has the rates of one
         rates = topology.neighbours(founder)
         self._first_neighbours = [*rates]
-        self._turn = 0
-        self._heals = settings.heals
-        self._has_skipped_download = False
-        contacts = Never() if isinstance(schedule, Continuous) else schedule
-        view = View.of(topology, founder, settings.seed, settings.steps)
-        if me != founder:
-            view = replace(view, rng=stream(settings.seed, "schedule", me))
-        if context.limits.keeps_ratio and context.limits.asks_once and type(schedule) is Poisson:
-            view = view.with_one_starter()
-        if context.limits.informs_schedule and is_own(schedule):
-            context.history = ContactHistory(slots.array[0])
-            view = replace(view, worker=me)
-        self.agenda = Agenda(contacts, view, means=True)
-        meter = RateMeter(sum(rates.values()) * codec.mixed_share, self.agenda.moment)
-        self.momentum = AdaptiveMomentum(
-            dynamics, topology, slots, meter, codec.mixed_share, settings.follow
-        )
-
-        self.identity = {
-            "workers in the run": topology.n,
-            "parameters in the model": slots.values,
-            "number format": state.dtype.str,
-            "values in a chunk": slots.chunk,
-            "layout of the model": settings.digest,
-            "codec": codec.title,
-        }
         self.peers = Peers({peer: Peer(peer, 0.0) for peer in rates if me == founder}, members)
-        self.run_progress = ProgressTracker(clock, self.peers, settings.steps)
+        self.run_progress = ProgressTracker(context.clock, self.peers, settings.steps)
         self._detours = Detours(context, self.peers)
         context.route = self._detours.route
         context.staleness = self._make_staleness(settings)
+
+        self.agenda = self._make_agenda(schedule, settings, graph, founder)
+        self._add_method(schedule, settings, graph, sum(rates.values()))
+        self._add_membership(settings, graph)
+        self.departure = Departure(context, self.exchanges, self.peers)
+        self.parcels = Parcels(context, self.peers, self.slots.array[0])
+        self.memos = Memos(context, self.peers, context.limits.chunk * state.itemsize)
+        if self.ledger is not None:
+            self.ledger.attach(context, self.slots)
+        self.checkpoints = self._make_checkpoints(settings)
+
+    def _make_agenda(
+        self, schedule: Schedule, settings: RunSettings, graph: Graph, founder: int
+    ) -> Agenda:
+        """Return the contacts of `schedule`, at the rates of the worker `founder`."""
+        context = self.context
+        limits = context.limits
+        view = View.of(self.topology, founder, settings.seed, settings.steps)
+        if self.me != founder:
+            view = replace(view, rng=stream(settings.seed, "schedule", self.me))
+        if limits.keeps_ratio and limits.rules.asks_once and type(schedule) is Poisson:
+            view = view.with_one_starter()
+        if limits.rules.informs_schedule and is_own(schedule):
+            context.history = ContactHistory(self.slots.array[0])
+            view = replace(view, worker=self.me)
+        agenda = Agenda(Never() if isinstance(schedule, Continuous) else schedule, view, means=True)
+        if context.history:
+            observer = Observer(self.me, graph, self.peers, self.run_progress, context.history)
+            view.moment.readings.source = observer.read
+        return agenda
+
+    def _add_method(
+        self, schedule: Schedule, settings: RunSettings, graph: Graph, rate: float
+    ) -> None:
+        """Create the parts that average, for a planned `rate` of contacts."""
+        context = self.context
+        share = settings.codec.mixed_share
+        meter = RateMeter(rate * share, self.agenda.moment)
+        self.momentum = AdaptiveMomentum(
+            self.dynamics, self.topology, self.slots, meter, share, settings.follow
+        )
         self.wait = StepWait(context, self.peers, self.run_progress)
         self.mixing = MixingMeter()
-        mixer = ChunkMixer(context, slots, meter, codec)
-        self.method = make_method(
-            WorkerParts(
-                context,
-                topology,
-                graph,
-                dynamics,
-                schedule,
-                settings,
-                mixer,
-                self.peers,
-                self.run_progress,
-                self.wait,
-                self._continue_at,
-            )
+        parts = WorkerParts(
+            context,
+            self.topology,
+            graph,
+            self.dynamics,
+            schedule,
+            settings,
+            ChunkMixer(context, self.slots, meter, settings.codec),
+            self.peers,
+            self.run_progress,
+            self.wait,
+            self._continue_at,
         )
-        self.identity |= self.method.identity
+        self.method = make_method(parts)
         self.exchanges = self.method.exchanges
-        if context.limits.keeps_ratio and isinstance(self.exchanges, Exchanges):
-            self.wait = RatioWait(context, self.peers, self.run_progress, self.exchanges)
         self.means = self.method.means
         self.meetings = self.method.meetings
         self.reductions = self.method.reductions
+        if context.limits.keeps_ratio and isinstance(self.exchanges, Exchanges):
+            self.wait = RatioWait(context, self.peers, self.run_progress, self.exchanges)
+
+    def _add_membership(self, settings: RunSettings, graph: Graph) -> None:
+        """Create the parts that greet and watch the peers, whose `identity` has to be the same."""
+        context = self.context
+        self.identity = {
+            "workers in the run": self.topology.n,
+            "parameters in the model": self.slots.values,
+            "number format": self.slots.array.dtype.str,
+            "values in a chunk": self.slots.chunk,
+            "layout of the model": settings.digest,
+            "codec": settings.codec.title,
+            **self.method.identity,
+        }
         self.overlay: Overlay | None = None
-        if members is not None:
+        if self.peers.members is not None:
             self.identity["graph"] = "healing" if settings.heals else "named"
             self.overlay = Overlay(
                 context,
                 graph,
-                members,
+                self.peers.members,
                 self.peers,
                 self.method,
                 self.run_progress,
@@ -188,13 +203,12 @@ class Worker:
             self.run_progress,
             self.overlay,
         )
-        self.departure = Departure(context, self.exchanges, self.peers)
-        self.parcels = Parcels(context, self.peers, slots.array[0])
-        self.memos = Memos(context, self.peers, context.limits.chunk * state.itemsize)
 
-        parts: dict[str, CheckpointedComponent] = {
-            "clock": clock,
-            "slots": slots,
+    def _make_checkpoints(self, settings: RunSettings) -> CheckpointCoordinator:
+        context = self.context
+        parts: dict[str, CheckpointedComponent | None] = {
+            "clock": context.clock,
+            "slots": self.slots,
             "agenda": self.agenda,
             "stats": context.stats,
             "momentum": self.momentum,
@@ -203,25 +217,20 @@ class Worker:
             "means": self.means,
             "progress": self.run_progress,
             "staleness": context.staleness,
+            "members": self.peers.members,
+            "history": context.history,
+            "ledger": self.ledger,
         }
-        if members is not None:
-            parts["members"] = members
-        if context.history:
-            observer = Observer(me, graph, self.peers, self.run_progress, context.history)
-            view.moment.readings.source = observer.read
-            parts["history"] = context.history
-        if self.ledger is not None:
-            self.ledger.attach(context, slots)
-            parts["ledger"] = self.ledger
         whose = {
             "run": settings.run.partition("+")[0],
-            "worker": me,
+            "worker": self.me,
             **self.identity,
-            "slots of the dynamics": list(system.slots),
+            "slots of the dynamics": list(self.slots.system.slots),
         }
         if not settings.heals:
-            whose["neighbours"] = sorted(rates)
-        self.checkpoints = CheckpointCoordinator(context, whose, parts, settings.checkpoint_every)
+            whose["neighbours"] = sorted(self._first_neighbours)
+        present = {name: part for name, part in parts.items() if part is not None}
+        return CheckpointCoordinator(context, whose, present, settings.checkpoint_every)
 
     def _make_staleness(self, settings: RunSettings) -> Staleness:
         context = self.context
@@ -313,7 +322,7 @@ class Worker:
     def on_ready(self) -> None:
         """Exclude the first training step from the speed measurements, because it may include a
         long wait for other machines."""
-        if self.context.limits.waits_before_training:
+        if self.context.limits.rules.waits_before_training:
             self.method.on_ready()
 
     def measured_step(self) -> AbstractContextManager[object]:
@@ -529,7 +538,7 @@ class Worker:
 
     def refresh(self, now_s: float) -> None:
         """Apply the pending momentum updates to all chunks, before a gradient is computed. Raise
-        Busy if the optimizer holds the lock."""
+        ParametersLocked if the optimizer holds the lock."""
         self.context.now_s = now_s
         for chunk in range(self.slots.chunks):
             with self.deferred.guard:  # for each chunk, so that the optimizer waits for one only

@@ -21,6 +21,7 @@ sys.path[0] = str(HERE.parent)
 
 from stored_tables import Row, store_rows  # noqa: E402
 
+from decent.compat.tape import Rules  # noqa: E402
 from decent.dynamics import Gossip  # noqa: E402
 from decent.runtime.communicator.calibration import measure_costs, with_factors  # noqa: E402
 from decent.schedule import Poisson, stream  # noqa: E402
@@ -48,7 +49,7 @@ def measure(name: str, costs: Costs, sends_factors: bool) -> Row:
         Poisson(),
         initial=np.zeros((1, VALUES), np.float32),
         network=Network(pair, Link(0.02), uplink_bps=BPS),
-        limits=Limits(CHUNK, costs=costs, sends_factors=sends_factors),
+        limits=Limits(CHUNK, costs=costs, rules=Rules(sends_factors=sends_factors)),
         clock=StepClock,
         codec=codecs.get("sign"),
         shapes=SHAPES,

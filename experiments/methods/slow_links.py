@@ -28,6 +28,7 @@ from methods.cells import Cell, PartLearner, Result, together  # noqa: E402
 from methods.experiment import GOSSIP, Choice, Trainings, mean_of  # noqa: E402
 from stored_tables import Row, store_rows  # noqa: E402
 
+from decent.compat.tape import Rules  # noqa: E402
 from decent.dev.reproduce.provenance import (  # noqa: E402
     KeptResults,
     digest_code,
@@ -47,9 +48,10 @@ SEARCHES: dict[str, dict[str, Sequence[float]]] = {
 }
 BERT_BITS = 0.017
 """of BERT-base behind 20 Mbit/s, at steps of 0.093 s"""
+IN_SIGNS = {"rules": Rules(sends_factors=False)}
 OWN: dict[str, tuple[list[str], dict[str, Any]]] = {
     "gossip": ([GOSSIP], {}),
-    "gossip in signs": ([GOSSIP], {"sends_factors": False}),
+    "gossip in signs": ([GOSSIP], IN_SIGNS),
     "all": ([], {}),
 }
 """the settings and limits of decent's contenders, which get the best rate of one machine"""
@@ -108,7 +110,7 @@ def on_busy_processors() -> Iterator[Row]:
     values = PartLearner(cell, lr, 0).vector.size
     factors_s = 1 / BERT_BITS / (1.1 * SOONER) / (1 + RANK_WORK) / values
     slow = Costs(factors_s=factors_s, factor_bit_s=3 * factors_s)  # the ratio of a real core
-    for code, limits in ("signs", {"sends_factors": False}), ("factors", {"costs": slow}):
+    for code, limits in ("signs", IN_SIGNS), ("factors", {"costs": slow}):
         result = Result(*trainings.once(together, cell, lr, SEEDS[0], [GOSSIP], **limits))
         yield {
             "code": code,

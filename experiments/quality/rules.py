@@ -24,6 +24,7 @@ sys.path.append(str(Path(__file__).parents[1]))
 import virtual_workers
 from trainings import Cell, loss_together
 
+from decent.compat.tape import Rules
 from decent.dev.reproduce.provenance import describe_commit
 from decent.learning import scaled_rates
 from decent.runtime.attached.step_size import StepSize
@@ -76,10 +77,10 @@ CHANGES: dict[str, tuple[Change, list[str]]] = {
         ["text, divided", "text, two layers, divided"],
     ),
     "no holding of the own part": (
-        with_limits(holds_own_part=False),
+        with_limits(rules=Rules(holds_own_part=False)),
         ["images, late", "images, divided and late"],
     ),
-    "no collectors": (with_limits(has_collectors=False), ["12 workers"]),
+    "no collectors": (with_limits(rules=Rules(has_collectors=False)), ["12 workers"]),
     "no weights by speed": (
         with_limits(weighs_by_speed=False),
         ["unequal speeds", "slow private partner"],
@@ -90,7 +91,7 @@ CHANGES: dict[str, tuple[Change, list[str]]] = {
         patch.object(shares, "MOST_FACTOR", 1e9),
         ["very slow private partner"],
     ),
-    "drift: no correction": (with_limits(corrects_drift=False), [TWO_CLASSES]),
+    "drift: no correction": (with_limits(rules=Rules(corrects_drift=False)), [TWO_CLASSES]),
     "drift: no look-ahead": (patch.object(replica, "LOOK_AHEAD", 0.0), [TWO_CLASSES]),
     "drift: no lost rounds": (patch.object(drift, "LOST_ROUNDS", 0), [TWO_CLASSES]),
     "drift: no shortening": (patch.object(drift, "LONGEST", 1e9), ["one class each, corrected"]),

@@ -15,7 +15,7 @@ import numpy as np
 from msgspec import UNSET
 
 from decent.worker import Packet, Worker
-from decent.worker.continuous import dense, sparse
+from decent.worker.codes import dense, sparse
 from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.gossip.exchanges import EdgeGossip
 from decent.worker.means.meetings import FIRST_MEETING

@@ -20,8 +20,8 @@ from decent.runtime.shared.earlier_values import MIXED, MOST_CODED
 from decent.runtime.shared.shared_state import PRIVATE, SharedState
 from decent.runtime.training_process import model_sync
 from decent.runtime.training_process.model_sync import ModelSync
-from decent.worker.continuous import dense
-from decent.worker.continuous.common import UNIT
+from decent.worker.codes import dense
+from decent.worker.codes.common import UNIT
 from decent.worker.costs import run_here
 
 SIZES = 100_001, 7, 99_000

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,9 @@ from click.shell_completion import ShellComplete
 from decent.cli import main
 from decent.cli.old import aliases as old_commands
 from decent.compat import aliases, renamed
+from decent.compat.tape import Rules
 from decent.dev.reproduce.experiment import find_experiment
+from decent.worker import Limits
 
 TABLES = ("MODULES", "NAMES", "MEMBERS", "ARGUMENTS")
 
@@ -279,3 +282,14 @@ for old in aliases.ARGUMENTS:
     import_module(old.partition(":")[0])
 """
     assert run(program) == ([], [])
+
+
+def test_limits_still_take_and_show_the_rules_that_were_their_fields() -> None:
+    renamed.warned.clear()
+    with pytest.warns(FutureWarning, match=r"is now Limits\(rules=Rules\(\w+=…\)\)"):
+        limits = replace(Limits(8, screens=False), probes=False, dead_s=1.0)
+    assert limits == Limits(8, dead_s=1.0, rules=Rules(screens=False, probes=False))
+    with pytest.warns(FutureWarning, match=r"Limits\.rules\.screens"):
+        assert not limits.screens
+    with pytest.raises(TypeError, match="no_such_rule"):
+        Limits(no_such_rule=True)

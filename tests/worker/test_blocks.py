@@ -15,8 +15,9 @@ from decent.observe.audit.balance import audit
 from decent.schedule import stream
 from decent.testing import Cluster, Pace, fault_scripts, kill, resume
 from decent.worker import Packet
-from decent.worker.continuous import blocks, replica, sender, sparse
-from decent.worker.continuous.common import UNIT
+from decent.worker.codes import sparse
+from decent.worker.codes.common import UNIT
+from decent.worker.continuous import blocks, replica, sender
 from decent.worker.wire import messages as m
 
 from .common import examples

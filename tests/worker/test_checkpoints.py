@@ -10,6 +10,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decent.compat.tape import Rules
 from decent.dynamics import Acid, Array, Dadao, Gossip, System
 from decent.observe.audit.balance import audit
 from decent.schedule import Agenda, Everyone, Poisson, View, Window, stream
@@ -71,7 +72,7 @@ def test_workers_resume_from_a_consistent_cut_as_if_nothing_had_happened(
     seed, values = data.draw(st.integers(0, 1000)), data.draw(st.integers(1, 9))
     limits = Limits(
         chunk=data.draw(st.integers(1, 4)), window=data.draw(st.integers(1, 3)), dead_s=1e9,
-        start_s=1e9, screens=False,  # the plain sum stays only if all workers have the same weight
+        start_s=1e9, rules=Rules(screens=False),  # the plain sum needs equal weights
     )  # fmt: skip
     ledgers: Ledgers = {}
     latency_s, jitter = data.draw(st.sampled_from([0.0, 0.3, 2.0])), data.draw(st.floats(0, 1.5))

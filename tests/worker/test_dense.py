@@ -20,9 +20,9 @@ from decent.runtime.communicator.threads import LoopThreads
 from decent.schedule import stream
 from decent.testing import Cluster, kill, lose, rejoin, resume, step_faults
 from decent.worker import Slots, Worker
-from decent.worker.continuous import dense
-from decent.worker.continuous.common import UNIT, CommonModel
-from decent.worker.continuous.dense import Changes
+from decent.worker.codes import dense
+from decent.worker.codes.common import UNIT, CommonModel
+from decent.worker.codes.dense import Changes
 from decent.worker.costs import Costs, run_here
 from decent.worker.slots import Array
 

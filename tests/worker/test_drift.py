@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decent.compat.tape import Rules
 from decent.errors import ScheduleError
 from decent.observe.audit.balance import audit
 from decent.observe.changes import warn_of_changes
@@ -84,7 +85,7 @@ def warnings_of(c: Cluster) -> list[str]:
 
 
 def error_of(lr: float, lag: int, momentum: float, corrects: bool) -> float:
-    limits = replace(LIMITS, chunk=VALUES, corrects_drift=corrects)
+    limits = replace(LIMITS, chunk=VALUES, rules=Rules(corrects_drift=corrects))
     c = private(Descent(lr, lag, momentum), lag, steps=LONG, limits=limits)
     return float(np.std(merged(c) - OPTIMUM))
 

@@ -14,6 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decent.compat.tape import Rules
 from decent.dynamics import Acid
 from decent.errors import ProtocolError
 from decent.observe.audit.balance import audit
@@ -22,7 +23,7 @@ from decent.schedule import stream
 from decent.testing import Cluster, Network
 from decent.topology import Link, family
 from decent.worker import Worker
-from decent.worker.continuous import dense
+from decent.worker.codes import dense
 from decent.worker.costs import Costs
 from decent.worker.gossip import factors
 from decent.worker.gossip.blocks import Block, Tensors
@@ -297,7 +298,7 @@ def test_a_checkpoint_with_other_pieces_keeps_its_z() -> None:
 def test_a_merge_that_would_take_long_is_coarser() -> None:
     ends_s = []
     for is_coarse in (False, True):
-        limits = replace(LIMITS, chunk=2048, shortens_ends=is_coarse)
+        limits = replace(LIMITS, chunk=2048, rules=Rules(shortens_ends=is_coarse))
         c = workers(4, 40, 0.1, limits=limits).run(45)
         shares = {c.workers[0].method.progress_of_mean()[0]}
         while not c.finished() and c.now_s < 500:

@@ -7,6 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from decent.compat.tape import Rules
 from decent.dynamics import Gossip
 from decent.schedule import Continuous
 from decent.testing import Network, Pace, cluster
@@ -40,7 +41,7 @@ def steps_behind(n: int, delay_steps: float, holds: bool) -> float:
         learner=learner,
         initial=np.tile(START, (n, 1)),
         steps=70,
-        limits=replace(LIMITS, chunk=len(START), holds_own_part=holds),
+        limits=replace(LIMITS, chunk=len(START), rules=Rules(holds_own_part=holds)),
         paces=[Pace(STEP_S, 0.02)] * n,
     )
     np.testing.assert_allclose(merged(c), START + 70 * STEP, atol=STEP / 10)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
 from decent.errors import ProtocolError
-from decent.worker.continuous import sparse
+from decent.worker.codes import sparse
 from decent.worker.slots import Array
 from decent.worker.wire.messages import Layer
 

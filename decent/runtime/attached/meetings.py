@@ -27,7 +27,6 @@ from decent.runtime.attached.model import ScriptModel
 from decent.runtime.shared.waiting import Reminder, name_workers
 from decent.runtime.training_process.session.common_model import CommonModelAccess
 from decent.runtime.world import here
-from decent.worker import Limits
 from decent.worker.continuous.sender import end_s
 
 CREDIT_S = 2.0
@@ -143,9 +142,9 @@ class ModelSyncPoints:
 
     @property
     def _overtime_s(self) -> float:
-        """The time that is left for means that the default needs. All meetings share it."""
+        """The time left for the default's means. Together they may last as long as training."""
         training_s = time.perf_counter() - self._began_s - self._spent_overtime_s
-        return max(0.0, Limits.overtime * training_s - self._spent_overtime_s)
+        return max(0.0, training_s - self._spent_overtime_s)
 
     def flush(self) -> None:
         """Start sending this worker's unsent changes to the peers, without waiting."""

@@ -19,9 +19,9 @@ from decent.system import WINDOWS
 from decent.system.tuning import keep_freed_memory
 from decent.worker import Limits
 from decent.worker.codecs import Sign
-from decent.worker.continuous import dense, sparse
+from decent.worker.codes import dense, sparse
+from decent.worker.codes.common import PIECE, WIDER
 from decent.worker.continuous.budget import FILL
-from decent.worker.continuous.common import PIECE, WIDER
 from decent.worker.costs import Costs
 from decent.worker.gossip import factors
 from decent.worker.gossip.blocks import Block, Tensors

@@ -91,7 +91,7 @@ class ParameterCopyRequests(ModelCopyLag):
     def _before_use(self, chunk: int, wait: bool) -> None:
         """Request a fresh copy of a parameter chunk from the training process, if it is stale.
 
-        With `wait`, raise Busy until the copy has arrived or is overdue.
+        With `wait`, raise ParametersLocked until the copy has arrived or is overdue.
         """
         shared = self._shared
         steps = shared.steps

@@ -9,7 +9,7 @@ from queue import SimpleQueue
 from typing import Any
 
 ROW = 32
-"""So many groups share their words (see `continuous.dense`), and belong to one thread."""
+"""So many groups share their words (see `codes.dense`), and belong to one thread."""
 
 
 class LoopThreads:

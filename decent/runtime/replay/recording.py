@@ -50,7 +50,7 @@ EARLIER_LIMITS: dict[str, Any] = {
     "waits_before_training": False,
     "costs": Costs(),
 }
-"""values of `worker.Limits` for recordings that have no line about them"""
+"""values of `worker.Limits` and of its rules for recordings that have no line about them"""
 DESCRIPTIONS = {
     "limits": "says its limits",
     "epoch": "starts",
@@ -113,7 +113,8 @@ class RecordedCommunicator(Communicator):
         network, _, epoch = super()._connected()
         self.records.tape([compat.KEY, compat.FORMAT])
         limits = self.spec.settings.limits
-        self.records.tape(["limits", {name: getattr(limits, name) for name in EARLIER_LIMITS}])
+        values = vars(limits) | limits.rules._asdict()
+        self.records.tape(["limits", {name: values[name] for name in EARLIER_LIMITS}])
         self.records.tape(["epoch", epoch, self.shared.steps])
         return network, RecordedLock(self.shared, self.records.tape), epoch
 
@@ -189,10 +190,13 @@ class RecordingReader:
     def as_recorded(self, spec: CommunicatorSpec) -> CommunicatorSpec:
         """Return the worker settings `spec`, adapted to the recording's protocol version."""
         dynamics = spec.dynamics
-        limits = replace(spec.settings.limits, **self._limits)
+        limits = spec.settings.limits
         if self._protocol is not None:
             dynamics = self._protocol.dynamics(dynamics)
-            limits = replace(limits, **self._protocol.limits)
+            limits = replace(limits, rules=self._protocol.rules, **self._protocol.limits)
+        recorded = dict(self._limits)
+        rules = limits.rules._replace(waits_before_training=recorded.pop("waits_before_training"))
+        limits = replace(limits, rules=rules, **recorded)
         return replace(spec, settings=replace(spec.settings, limits=limits), dynamics=dynamics)
 
     def entry_for_packet(self, packet: Packet) -> Line:

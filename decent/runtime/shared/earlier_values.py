@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decent.worker.continuous import dense
+from decent.worker.codes import dense
 from decent.worker.slots import DenseChange
 from decent.worker.wire.messages import GROUP
 

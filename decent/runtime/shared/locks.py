@@ -125,7 +125,7 @@ class TurnCounter:
 class ChunkLock:
     """The communicator's side of the lock on the shared memory, held for one parameter chunk.
 
-    Entering raises Busy if training does not release the state within PATIENCE_S, because the
+    Entering raises ParametersLocked if training holds the state beyond PATIENCE_S, because the
     communicator has other work to do meanwhile. The lock may be entered again while it is held. A
     process must create only one: a second one would wait for the turnstile while the first holds
     the state.

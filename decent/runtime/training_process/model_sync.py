@@ -50,7 +50,7 @@ from decent.model.inventory import ParameterInventory
 from decent.model.vector import check_finite
 from decent.runtime.shared.earlier_values import CODED, LISTED, MIXED, NOTHING
 from decent.runtime.shared.shared_state import SharedState
-from decent.worker.continuous import dense
+from decent.worker.codes import dense
 
 Vector = np.ndarray[Any, Any]
 BLOCK = 1 << 15

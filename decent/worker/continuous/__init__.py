@@ -3,11 +3,9 @@
 Begin with `means`, which has the equations of the common model a and the parameters x.
 
 Frequent rounds matter more than a precise code. So a worker sends one bit for every value
-(`dense.py`) unless its link is too slow for that, and then only the largest values (`sparse.py`).
-The dense code has one pass over memory to encode and one to receive, in loops that numba compiles
-(`worker/kernels.py`). A communicator times both codes at its start, and adds threads as long as
-they help (`calibration.py`). Models below 131,072 values, and those in float64, use only the sparse
-code.
+(`codes/dense.py`) unless its link is too slow for that, and then only the largest values
+(`codes/sparse.py`). A communicator times both codes at its start, and adds threads as long as they
+help (`calibration.py`).
 
 A script that trains on all cores comes first. Its communicator gets a fifth of a core. With a large
 model it takes less, down to 4 % of the training's threads, as long as each value is still sent

@@ -22,8 +22,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from decent.errors import ProtocolError
-from decent.worker.continuous import sparse
-from decent.worker.continuous.common import UNIT, CommonModel
+from decent.worker.codes import sparse
+from decent.worker.codes.common import UNIT, CommonModel
 from decent.worker.slots import Array
 from decent.worker.wire.messages import Layer
 

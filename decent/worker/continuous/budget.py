@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from typing import NamedTuple
 
-from decent.worker.continuous import dense, sparse
+from decent.worker.codes import dense, sparse
 from decent.worker.continuous.replica import PeerState, Replica
 from decent.worker.costs import Costs
 

@@ -12,9 +12,9 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from decent.worker.continuous.dense import DenseVector
+from decent.worker.codes.dense import DenseVector
+from decent.worker.codes.sparse import SparseVector
 from decent.worker.continuous.history import StoredUpdate
-from decent.worker.continuous.sparse import SparseVector
 
 
 @dataclass(eq=False)

@@ -32,15 +32,15 @@ import msgspec
 from msgspec.structs import replace
 
 from decent.errors import ProtocolError
+from decent.worker.codes.dense import DenseVector
+from decent.worker.codes.sparse import SparseVector
 from decent.worker.context import Context
-from decent.worker.continuous.dense import DenseVector
 from decent.worker.continuous.drift import ErrorFeedback
 from decent.worker.continuous.held import HeldPart
 from decent.worker.continuous.history import StoredUpdate, UpdateHistory
 from decent.worker.continuous.recovery import Recovery
 from decent.worker.continuous.replica import PeerState, Replica
 from decent.worker.continuous.sender import Sender
-from decent.worker.continuous.sparse import SparseVector
 from decent.worker.continuous.step_size import StepSize
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.peers.peer import Peer
@@ -511,7 +511,7 @@ class ContinuousMeans:
         """Note that training is over, and the final merge follows."""
         if not self._merges:
             self._merges = True
-            has_overtime = not self.context.limits.shortens_ends
+            has_overtime = not self.context.limits.rules.shortens_ends
             self.sender.end(not self._merges_whole_models, has_overtime)
 
     @property

@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
+from decent.worker.codes.common import UNIT, WIDER
+from decent.worker.codes.dense import DenseVector
+from decent.worker.codes.sparse import EncodedVector
 from decent.worker.continuous.blocks import Block
-from decent.worker.continuous.common import UNIT, WIDER
-from decent.worker.continuous.dense import DenseVector
 from decent.worker.continuous.history import StoredUpdate
 from decent.worker.continuous.replica import Replica
-from decent.worker.continuous.sparse import EncodedVector
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 from decent.worker.wire.frames import largest_payload

@@ -10,17 +10,17 @@ from statistics import median
 import numpy as np
 
 from decent.errors import ProtocolError
+from decent.worker.codes import dense, sparse
+from decent.worker.codes.common import UNIT, CommonModel
+from decent.worker.codes.dense import Changes, DenseVector
+from decent.worker.codes.sparse import SparseVector
 from decent.worker.context import Context
-from decent.worker.continuous import dense, sparse
 from decent.worker.continuous.blocks import LEAST_COLLECTORS, Block, BlockSums, ModelBlocks
 from decent.worker.continuous.breaks import PeerOutages
-from decent.worker.continuous.common import UNIT, CommonModel
-from decent.worker.continuous.dense import Changes, DenseVector
 from decent.worker.continuous.drift import LOOK_AHEAD, DriftCorrection, ErrorFeedback
 from decent.worker.continuous.held import HeldPart, HeldParts
 from decent.worker.continuous.history import StoredUpdate, UpdateHistory, history_capacity_bytes
 from decent.worker.continuous.screen import OutlierScreen
-from decent.worker.continuous.sparse import SparseVector
 from decent.worker.continuous.step_size import StepSize, sample_stride
 from decent.worker.continuous.uplink import DelayMeter, LinkRate
 from decent.worker.peers.peer import Peer
@@ -72,7 +72,7 @@ class Replica:
         self.breaks = PeerOutages(context, self.workers)
         self.step_size = StepSize(self.workers, slots.values, power)
         self.drift = DriftCorrection()
-        self.is_large = context.limits.has_collectors and self.workers >= LEAST_COLLECTORS
+        self.is_large = context.limits.rules.has_collectors and self.workers >= LEAST_COLLECTORS
         """whether the run has enough workers for collectors"""
         self.data_differ = False
         """whether the workers are known to have different data"""
@@ -96,7 +96,7 @@ class Replica:
         self.has_dense_pieces = is_for_dense_code
         self.common = CommonModel(self.slots, run, least_pieces)
         self.screen = OutlierScreen(
-            context.me, len(self.common.spans), context.limits.allows_for_delays
+            context.me, len(self.common.spans), context.limits.rules.allows_for_delays
         )
         self.held = HeldParts()
         self.aside: dict[int, ErrorFeedback] = {}
@@ -368,7 +368,7 @@ class Replica:
     def _hold(self, entry: StoredUpdate, update: SparseVector | DenseVector, factor: float) -> bool:
         """Hold this worker's own `update` if those of peers are to come. Return whether it does."""
         context = self.context
-        if not context.limits.holds_own_part or self.data_differ or factor >= 0:
+        if not context.limits.rules.holds_own_part or self.data_differ or factor >= 0:
             return False
         delays_s = [
             other.round_trip_s / 2 + other.meter.receipt.delay_s

@@ -22,7 +22,7 @@ from enum import Enum, auto
 import numpy as np
 from msgspec.structs import replace
 
-from decent.worker.continuous.dense import DenseVector
+from decent.worker.codes.dense import DenseVector
 from decent.worker.means.changes import FEW_STEPS, SLIGHT
 from decent.worker.means.screening import FAR, LAG, find_excluded_from_mean, has_replaced_values
 from decent.worker.slots import Array
@@ -60,7 +60,7 @@ class UnsentChanges:
 class OutlierScreen:
     """Detects whether the updates of worker `me` are far larger than its peers'.
 
-    `pieces` is the number of pieces in the model. For `allows_for_delays`, see `Limits`.
+    `pieces` is the number of pieces in the model. For `allows_for_delays`, see `compat.tape.Rules`.
     """
 
     def __init__(self, me: int, pieces: int, allows_for_delays: bool) -> None:

@@ -18,11 +18,12 @@ from statistics import median
 
 import numpy as np
 
-from decent.worker.continuous import dense, drift, sparse
+from decent.worker.codes import dense, sparse
+from decent.worker.codes.common import LARGEST, UNIT
+from decent.worker.codes.dense import Changes
+from decent.worker.continuous import drift
 from decent.worker.continuous.blocks import ENOUGH_SHARE, LEAST_COLLECTORS
 from decent.worker.continuous.budget import MOST_BITS, SendBudget
-from decent.worker.continuous.common import LARGEST, UNIT
-from decent.worker.continuous.dense import Changes
 from decent.worker.continuous.outbox import Outbox
 from decent.worker.continuous.replica import Replica
 from decent.worker.continuous.screen import ROUNDING, OutlierDecision
@@ -139,7 +140,7 @@ class Sender:
         """True if the common model lacks much of what this worker has learned."""
         context = self._context
         is_notable = context.stats.unsent_share > NOTABLY_UNSENT and not self._has_dropped_rest
-        return is_notable and context.limits.shortens_ends
+        return is_notable and context.limits.rules.shortens_ends
 
     def weights(self) -> list[float]:
         """Return the weights of this worker and of the peers that are not dead."""
@@ -150,7 +151,9 @@ class Sender:
         """Note that training is over. Without `sends_rest`, the merge sends unsent changes."""
         self.ending = True
         if has_overtime and self._began_s is not None and not self._has_dropped_rest:
-            self._overtime_s = self._context.limits.overtime * (self._context.now_s - self._began_s)
+            self._overtime_s = self._context.limits.rules.overtime * (
+                self._context.now_s - self._began_s
+            )
         self.done = not sends_rest
         if self.done and not self._has_dropped_rest:  # the merge takes all that is left
             self._context.stats.unsent_share = 0.0
@@ -586,7 +589,7 @@ class Sender:
         stats.wants_drift_correction = replica.drift.is_wanted
         replica.data_differ = self._progress.data_differ
         is_sgd = 0 < replica.step_size.power < 1
-        is_allowed = self._context.limits.corrects_drift and not self._has_script_written
+        is_allowed = self._context.limits.rules.corrects_drift and not self._has_script_written
         if is_sgd and is_allowed and replica.data_differ:
             delay = self._staleness() + bool(round.collectors) * self._planned_steps
             replica.drift.on_round(delay)

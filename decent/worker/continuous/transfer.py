@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import numpy as np
 
+from decent.worker.codes.common import CommonModel
 from decent.worker.context import Context
-from decent.worker.continuous.common import CommonModel
 from decent.worker.continuous.history import UpdateHistory
 from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array

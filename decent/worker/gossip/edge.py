@@ -27,12 +27,12 @@ import numpy as np
 
 from decent.errors import ConfigError, ProtocolError
 from decent.worker.codecs import Codec
+from decent.worker.codes import dense, sparse
+from decent.worker.codes.common import LARGEST, UNIT, CommonModel, widest_piece
+from decent.worker.codes.dense import Changes, DenseVector
+from decent.worker.codes.sparse import SparseVector
 from decent.worker.contacts.history import SAMPLE
 from decent.worker.context import Context
-from decent.worker.continuous import dense, sparse
-from decent.worker.continuous.common import LARGEST, UNIT, CommonModel, widest_piece
-from decent.worker.continuous.dense import Changes, DenseVector
-from decent.worker.continuous.sparse import SparseVector
 from decent.worker.gossip import factors
 from decent.worker.gossip.blocks import Block, Tensors
 from decent.worker.gossip.compressor import Compressed, describe_large_error
@@ -122,7 +122,9 @@ class EdgeModel:
         if self._own_code:  # which may need as many bytes as the values have
             pieces = slots.chunks
         self.z = CommonModel(slots, context.run_loop if self.has_dense_code else None, pieces)
-        may_factor = self.has_dense_code and context.limits.sends_factors and not self._own_code
+        may_factor = (
+            self.has_dense_code and context.limits.rules.sends_factors and not self._own_code
+        )
         self.has_factors = may_factor and self._tensors.are_mostly_wide
         if self.has_factors or (self._own_code and self._own_code.takes_tensors):
             most = widest_piece(slots.chunk) * 9 // 8  # which a frame holds too, in two bits
@@ -182,7 +184,7 @@ class EdgeModel:
         mixes = may_mix and state.distance is None
         if mixes:
             state.distances += changes.norm
-        elif self._context.limits.settles_in_turns:
+        elif self._context.limits.rules.settles_in_turns:
             if (state.number + piece) % 2 == self._is_first:
                 terms = m.Terms(0, 0.0, mixes, self.checksum(piece))
                 return Half(terms, np.zeros(1, np.uint8), _no_change())
@@ -225,7 +227,7 @@ class EdgeModel:
 
     def _approach(self, changes: Changes, before: float) -> tuple[Changes, float | None]:
         """Return what to send while z approaches the model, and the new `Piece.distance`."""
-        if not (self.has_dense_code and self._context.limits.settles_in_turns):
+        if not (self.has_dense_code and self._context.limits.rules.settles_in_turns):
             return changes, changes.norm if changes.norm < SETTLED * before else None
         starts = range(0, changes.values.size, m.GROUP)
         largest = np.maximum.reduceat(np.abs(changes.values), starts)

@@ -22,10 +22,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from decent.errors import ProtocolError
+from decent.worker.codes.common import UNIT
+from decent.worker.codes.dense import payload_bytes
+from decent.worker.codes.sparse import SparseVector
 from decent.worker.context import Context
-from decent.worker.continuous.common import UNIT
-from decent.worker.continuous.dense import payload_bytes
-from decent.worker.continuous.sparse import SparseVector
 from decent.worker.flow import ChunkStream, SendWindow
 from decent.worker.gossip import choice
 from decent.worker.gossip.blocks import Tensors

@@ -25,7 +25,7 @@ import numpy as np
 
 from decent.errors import ProtocolError
 from decent.worker.codecs import RAW_DEFLATE
-from decent.worker.continuous.dense import MOST_ZEROS
+from decent.worker.codes.dense import MOST_ZEROS
 from decent.worker.gossip.blocks import Block
 from decent.worker.slots import Array
 

@@ -21,7 +21,7 @@ from functools import cached_property
 import numpy as np
 
 from decent.worker.codecs import RAW_DEFLATE, DType, EncodedChunk
-from decent.worker.continuous.common import LARGEST, UNIT, CommonModel
+from decent.worker.codes.common import LARGEST, UNIT, CommonModel
 from decent.worker.continuous.replica import Replica
 from decent.worker.gossip.exchanges import EdgeGossip
 from decent.worker.means.encoding import Encoding
@@ -154,11 +154,11 @@ class EdgeEncoding(GridEncoding):
         step_s = context.clock.step_s or math.inf
         is_slow = bit_s > SLOW_STEPS * step_s
         is_long = FINE_BITS * bit_s > max(LONG_S, COSTLY * context.clock.steps * step_s)
-        return is_slow and is_long and self.may_coarsen and context.limits.shortens_ends
+        return is_slow and is_long and self.may_coarsen and context.limits.rules.shortens_ends
 
     @property
     def _packs(self) -> bool:
-        return self.gossip.context.limits.shortens_ends
+        return self.gossip.context.limits.rules.shortens_ends
 
     def _on_other_z(self, peer: int) -> None:
         if peer in self.gossip.edges:

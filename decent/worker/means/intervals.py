@@ -92,7 +92,7 @@ class PeriodicAveraging(AllReduceRounds):
     def __post_init__(self) -> None:
         self.parts = min(PARTS, self.slots.chunks)
         # Two open means of the same part would both subtract its deviation.
-        self._ahead = AHEAD if self.context.limits.overlaps_means else min(AHEAD, self.parts)
+        self._ahead = AHEAD if self.context.limits.rules.overlaps_means else min(AHEAD, self.parts)
         for_differences, for_values = self.codec.for_means
         self._sends_differences = for_differences != for_values
 
@@ -116,7 +116,7 @@ class PeriodicAveraging(AllReduceRounds):
         """Start or queue the next mean, unless a peer has called one since the last request."""
         time = self.context.time
         is_covered = self._began > (time + self._asked) / 2
-        if self.context.limits.asks_once:
+        if self.context.limits.rules.asks_once:
             is_covered = self._called > self._called_at_request
         self._asked = time
         self.context.stats.means_due += 1
@@ -172,7 +172,7 @@ class PeriodicAveraging(AllReduceRounds):
         The peer may have the result of any other one, and use it when it wakes up.
         """
         for reduction in self.values():
-            if self.context.limits.skips_silent and not reduction.started:
+            if self.context.limits.rules.skips_silent and not reduction.started:
                 self._exclude(reduction, {peer})
 
     def poll(self) -> None:
@@ -192,7 +192,7 @@ class PeriodicAveraging(AllReduceRounds):
         return is_next and len(self._open) < self._ahead and not self.over
 
     def _absent_workers(self) -> set[int]:
-        silent = ("silent",) if self.context.limits.skips_silent else ()
+        silent = ("silent",) if self.context.limits.rules.skips_silent else ()
         return super()._absent_workers() | self._workers_in_state("dead", *silent)
 
     def _chunks_of_part(self, number: int) -> range:
@@ -293,7 +293,7 @@ class PeriodicAveraging(AllReduceRounds):
         """
         self._latest.clear()
         for_differences, for_values = self.codec.for_means
-        if not (self.context.limits.rounds_lone_merge and self._sends_differences):
+        if not (self.context.limits.rules.rounds_lone_merge and self._sends_differences):
             for_values = Codec()
         if len(self._common) < self.parts:
             unchanged = self.changes is None or self._is_on_one_machine()

@@ -445,7 +445,7 @@ class TreeAllReduce:
 
     @property
     def _is_in_order(self) -> bool:
-        return self.limits.merges_in_order and self.round < FIRST_MEAN
+        return self.limits.rules.merges_in_order and self.round < FIRST_MEAN
 
     def _peers_with_room(self) -> list[int]:
         """Return the peers to which a further chunk may be sent now."""

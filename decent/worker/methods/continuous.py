@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from decent.dynamics import check_continuous
 from decent.schedule import Continuous
-from decent.worker.continuous.dense import payload_bytes
+from decent.worker.codes.dense import payload_bytes
 from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.gossip.rounding import CommonEncoding
 from decent.worker.means.reduction import TreeAllReduce

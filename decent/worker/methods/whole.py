@@ -37,7 +37,7 @@ class WholeModels(Method):
     ) -> None:
         context = parts.context
         slots = parts.mixer.slots
-        kind = PeriodicAveraging if context.limits.calls_to_means else UncalledMeans
+        kind = PeriodicAveraging if context.limits.rules.calls_to_means else UncalledMeans
         means = kind(
             context,
             parts.graph,
@@ -48,7 +48,7 @@ class WholeModels(Method):
             slots=slots,
             batch_share=lambda: parts.progress.batch_share,
         )
-        if takes_means(parts.schedule) and context.limits.screens:
+        if takes_means(parts.schedule) and context.limits.rules.screens:
             means.begin_reporting()
         exchanges = exchanges or Exchanges(context, parts.mixer, parts.peers)
         super().__init__(parts, exchanges, means, lambda: encoding or Encoding())

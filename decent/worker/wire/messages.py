@@ -661,7 +661,7 @@ class DeadWorkers(ReduceMessage, frozen=True, tag="obituary"):
 
 
 class Layer(msgspec.Struct, frozen=True, array_like=True):
-    """One quantization level of a sparse vector's magnitudes (see `continuous.sparse`).
+    """One quantization level of a sparse vector's magnitudes (see `codes.sparse`).
 
     `count` values reach this level. Those that reach no higher one have this `magnitude`.
     """
@@ -735,7 +735,7 @@ class ContinuousMessage(Message, frozen=True):
 class Update(ContinuousMessage, frozen=True):
     """Integers to add to a piece of the common model, after the earlier updates of their origin.
 
-    They are multiples of 2⁻²⁸, in the code of `continuous.sparse`, or of `continuous.dense` if the
+    They are multiples of 2⁻²⁸, in the code of `codes.sparse`, or of `codes.dense` if the
     `content` has bits in place of layers. With a `timing`, it measures the link. If it has
     fewer `yields` than the sender's status, it is from a history that was given up.
     """

@@ -54,7 +54,7 @@ def loops() -> ModuleType:
     was_collecting = gc.isenabled()
     gc.disable()  # searching a script's objects again and again would nearly double the time
     try:
-        from decent.worker import kernels
+        from decent.worker.codes import kernels
     except ImportError as error:  # as after an upgrade of numpy alone
         raise ConfigError(
             f"decent needs numba for a model of this size, and cannot load it: {error}",

@@ -1,4 +1,4 @@
-"""The loops of the dense code (see `continuous.dense`), compiled by numba to vector instructions.
+"""The loops of the dense code (see `codes.dense`), compiled by numba to vector instructions.
 
 Import this module only when it is needed: that takes half a second, and some more the first time.
 

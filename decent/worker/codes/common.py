@@ -14,8 +14,8 @@ from collections.abc import Callable
 import numpy as np
 
 from decent.errors import ModelError
-from decent.worker.continuous.dense import Changes, DenseVector
-from decent.worker.continuous.sparse import SparseVector
+from decent.worker.codes.dense import Changes, DenseVector
+from decent.worker.codes.sparse import SparseVector
 from decent.worker.costs import RunLoop, run_here
 from decent.worker.slots import BLOCK, Array, Slots
 
