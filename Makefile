@@ -32,6 +32,7 @@ help:
 	@echo "make test       set up .venv and test the core; or a folder of tests/: make test PART=experts"
 	@echo "make test-rest  the other tests that CI runs"
 	@echo "make test-all   all tests, with the long ones, the lowest versions and the demo: hours"
+	@echo "                or some of its parts, with PART: $(PARTS)"
 	@echo "make test-lowest    some tests and the main commands, with the lowest versions that are allowed"
 	@echo "make fuzz       malformed frames by the million; make fuzz FRAMES=50000000 for as many"
 	@echo "make chaos      500 faults in a real run with means, then 140 each in gossip and pairs: 12 minutes"
@@ -64,13 +65,31 @@ test:
 test-rest: $(DEV)
 	@$(call timed,tests,$(PYTEST) $(addprefix --ignore=tests/,$(CORE)))
 
+# The parts of test-all, with their folders in tests/. `others` has all that are not named here.
+LONG_workers := worker stories machine fuzz quality
+LONG_launcher := launcher real runtime chaos
+LONG_scripts := attached integrations notebooks devices finetune
+LONG_experts := experts
+LONG_research := simulation sweep reproduce bench
+LONG_systems := system formats test_manual.py
+NAMED := workers launcher scripts experts research systems
+PARTS := $(NAMED) others lowest demo
+target_of = $(or $(filter demo,$(1)),$(if $(filter lowest,$(1)),test-lowest,test-long-$(1)))
 test-all:
-	@$(MAKE) --no-print-directory --keep-going test-long test-lowest demo
+	$(if $(filter-out $(PARTS),$(PART)),$(error there is no part $(PART); choose from $(PARTS)))
+	@$(MAKE) --no-print-directory --keep-going \
+		$(foreach part,$(or $(PART),$(PARTS)),$(call target_of,$(part)))
 
 # One at a time, because some long tests measure times.
+test-long: $(addprefix test-long-,$(NAMED) others)
 HAS_WINE = $(and $(shell command -v wine),$(shell command -v micromamba))
-test-long: $(DEV) $(if $(HAS_WINE),.wine/python)
-	@$(call timed,tests,$(BIN)/python -m pytest --long)
+test-long-systems: $(if $(HAS_WINE),.wine/python)
+$(addprefix test-long-,$(NAMED)): test-long-%: $(DEV)
+	@$(call timed,$*,$(BIN)/python -m pytest --long $(addprefix tests/,$(LONG_$*)))
+
+test-long-others: $(DEV)
+	@$(call timed,others,$(BIN)/python -m pytest --long \
+		$(foreach part,$(NAMED),$(addprefix --ignore=tests/,$(LONG_$(part)))))
 
 LOWEST_PYTHON = $(or $(shell command -v python3.11),$(PYTHON))
 test-lowest:
