@@ -1,6 +1,7 @@
 """Compare the methods on uplinks of 0.03 bits, with a pretrained model, in virtual time.
 
     python experiments/methods/slow_links.py slow      four workers and all rivals, on three seeds
+    python experiments/methods/slow_links.py tuned     gossip with a search for its own rate
     python experiments/methods/slow_links.py busy      both codes, if the processor sets the pace
     python experiments/methods/slow_links.py others    2 and 8 workers, and a longer training
 
@@ -40,7 +41,8 @@ from decent.worker.gossip.choice import RANK_WORK, SOONER  # noqa: E402
 CELL = Cell("wide", batch=8, lr=0.0012, workers=4, steps=240, bits=0.03, pieces=0)
 SEEDS = 1, 2, 3
 RATES = 0.25, 0.5, 1, 2, 4
-SEARCHES: dict[str, dict[str, Sequence[float]]] = {
+Searches = dict[str, dict[str, Sequence[float]]]
+SEARCHES: Searches = {
     "alone": {"rate": RATES},
     "Streaming DiLoCo": {"last_mean": (0, 1), "momentum": (0.0, 0.3, 0.6, 0.9), "rate": RATES},
     "SparseLoCo": {"outer": (0.125, 0.18, 0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0), "rate": RATES},
@@ -83,7 +85,7 @@ class SlowTrainings(Trainings):
         return Result(*self.once(rival, *given, **options))
 
     def row(self, contender: str, seeds: Sequence[int]) -> Row:
-        choice = self.tuned("alone" if contender in OWN else contender)
+        choice = self.tuned(contender if contender in self.searches else "alone")
         results = [self.result(contender, choice, seed) for seed in seeds]
         mean = mean_of(results)
         spread = f" ± {stdev(each.loss for each in results):.3f}" if len(seeds) > 1 else ""
@@ -97,9 +99,9 @@ class SlowTrainings(Trainings):
         }
 
 
-def trainings_of(cell: Cell) -> SlowTrainings:
+def trainings_of(cell: Cell, searches: Searches = SEARCHES) -> SlowTrainings:
     kept = KeptResults("runs/slow-links-so-far.jsonl")
-    return SlowTrainings(cell, kept, digest_experiment(HERE), SEARCHES)
+    return SlowTrainings(cell, kept, digest_experiment(HERE), searches)
 
 
 def on_busy_processors() -> Iterator[Row]:
@@ -134,8 +136,13 @@ def compare() -> Iterator[Row]:
     )
 
 
+def with_own_rate() -> Iterator[Row]:
+    yield trainings_of(CELL, SEARCHES | {"gossip": {"rate": RATES}}).row("gossip", SEEDS)
+
+
 PARTS: dict[str, Callable[[], Iterator[Row]]] = {
     "slow": compare,
+    "tuned": with_own_rate,
     "busy": on_busy_processors,
     "others": with_other_sizes,
 }
