@@ -480,6 +480,7 @@ COMMANDS: dict[str, str] = {
 EXPERIMENTS: dict[str, str] = {
     "adapter-homes": "adapters",
     "batch-norm": "single-merge",
+    "churn": "methods",
     "ddm-batch": "ddm-images",
     "ddm-emoji": "ddm-images",
     "ddm-flop-for-flop": "ddm-images",
@@ -491,6 +492,7 @@ EXPERIMENTS: dict[str, str] = {
     "ddm-tuning": "ddm-images",
     "homes": "worth",
     "inner-optimizers": "worth",
+    "links": "plan",
     "mergeability": "single-merge",
     "outer-race": "worth",
     "outer-steps": "worth",

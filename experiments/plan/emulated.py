@@ -17,18 +17,12 @@ import numpy as np
 from safetensors.numpy import load_file
 
 from decent.dev.chaos.task import PacedTask
-from decent.dev.testbed import Testbed, hosts
+from decent.dev.testbed import Testbed
 from decent.files.run_folder import RunFolder
 from decent.observe.traces import find_exchanges, read_events
 from decent.topology import Topology, save
 
 Figures = dict[str, Any]
-CLOSED = (
-    "nft add table ip home",
-    "nft add chain ip home in { type filter hook input priority 0 ; }",
-    "nft add rule ip home in iifname eth0 tcp flags & (syn|ack) == syn drop",
-)
-"""let a host accept no connections, like a router at home"""
 
 
 class WaitingTask(PacedTask):
@@ -50,18 +44,6 @@ def make_configuration(ring: Topology, home: Path, settings: Figures) -> Figures
         **{f"task.{key}": value for key, value in task.items()},
         "topology.name": str(home / "ring.toml"), "topology.rate": "own",
     }  # fmt: skip
-
-
-def make_home(host: str, up: str, is_open: bool = False) -> None:
-    """Make a host of a testbed like a home, which sends at most `up`, such as "20mbit".
-
-    Unless it `is_open`, its router lets no connection in.
-    """
-    commands = [f"tc qdisc add dev eth0 root tbf rate {up} burst 64k latency 200ms"]
-    if not is_open:
-        commands += CLOSED
-    for command in commands:
-        hosts.run_tool(f"ip netns exec {host} {command}")
 
 
 def as_overrides(settings: Figures) -> list[str]:
