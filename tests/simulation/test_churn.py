@@ -18,6 +18,7 @@ import decent as library
 from decent.inputs.churn import Change, Churn, read_churn
 from decent.simulation.network import Network
 from decent.worker import Packet
+from decent.worker.wire import messages as m
 
 TRACE = (
     "5000,add,a\n5000,add,b\n"
@@ -93,10 +94,17 @@ def test_counts_add_up_to_what_the_network_has_carried(
     folder = tmp_path_factory.mktemp("counts")
     (folder / "trace.csv").write_text("\n".join(lines))
     carried = []
+    halves = set()  # of exchanges, without repeats; the model has one chunk
     arrivals = Network.arrivals
 
     def count(self: Network, packet: Packet, now_s: float) -> list[float]:
         carried.append(0 if packet.payload is None else packet.payload.nbytes)
+        sent = packet.message
+        if isinstance(sent, m.Request | m.Reply) or (isinstance(sent, m.Mix) and sent.terms.mixes):
+            ends = (sent.src, sent.epoch), (sent.dst, sent.to_epoch)
+            starter = ends[isinstance(sent, m.Reply)]
+            number = (sent.generation, sent.seq) if isinstance(sent, m.Mix) else (starter, sent.seq)
+            halves.add((*ends, number))
         return arrivals(self, packet, now_s)
 
     chosen = {"task": "consensus", "averaging": averaging, "steps": 80, "runtime.dead_s": 2}
@@ -107,6 +115,10 @@ def test_counts_add_up_to_what_the_network_has_carried(
     rows = [each for each in rows if each["steps"] is not None]
     assert sorted(each["name"] for each in rows) == sorted(came)
     assert sum(each["bytes"]["sent"] for each in rows) == sum(carried)
+    whole = sum((to, sender, number) in halves for sender, to, number in halves) / 2
+    ends = 2 if averaging == "gossip" else 1  # that count an exchange
+    completed = sum(each["exchanges"]["completed"] for each in rows) / ends
+    assert whole - 3 * len(toggled) <= completed <= whole  # a lost machine's edges may be busy
     curve = run.outcome["curve"]
     for key in "bytes", "exchanges", "gradients":
         assert [each[key] for each in curve] == sorted(each[key] for each in curve)
