@@ -64,7 +64,7 @@ class RoundTrip:
     mean_s: float | None = None
     deviation_s: float = 0.0
     least_s: float = math.inf
-    repeats: int = 0  # chunks that were sent again since the last reply
+    repeats: int = 0  # overdue chunks since the last reply to a chunk or a probe
     chunk_s: float = 0.0  # how long recent chunks have taken, or have been overdue
 
     def measure(self, sample_s: float) -> None:

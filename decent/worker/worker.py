@@ -439,6 +439,8 @@ class Worker:
         context = self.context
         if probe.answer:
             context.probed_s[probe.src, probe.for_receipts] = min(probe.asked_s, context.now_s)
+            if peer := self.peers.get(probe.src):
+                peer.round_trip.repeats = 0  # the connection has carried all that came before
         else:
             answer = partial(
                 context.send,

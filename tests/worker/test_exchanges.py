@@ -190,6 +190,19 @@ def test_requests_without_a_reply_are_probed_with_growing_pauses() -> None:
     assert a.wake_s() <= 40.4
 
 
+@pytest.mark.parametrize(("is_answered", "repeats"), [(True, 0), (False, 6)])
+def test_only_unanswered_probes_speak_against_a_connection(is_answered: bool, repeats: int) -> None:
+    """A chunk may only wait for `exchange.bandwidth`, and a relay would not help with that."""
+    a, _ = acquainted()
+    begin(a)
+    for tenth in range(1, 200):
+        a.poll(tenth / 10)
+        a.receive(Packet(m.Beat(1, 0, 0)), tenth / 10)
+        if said(a, m.Probe) and is_answered:
+            a.receive(Packet(m.Probe(1, 0, 0, tenth / 10, answer=True)), tenth / 10)
+    assert a.peers[1].round_trip.repeats == repeats
+
+
 def test_a_reply_names_the_request_that_it_answers() -> None:
     a, b = acquainted()
     begin(a)
