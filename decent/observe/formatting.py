@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from itertools import chain, repeat
 
 from rich import box
+from rich.console import RenderableType
 from rich.table import Table
 from rich.text import Text
 
 ABSENT = "–"
 """what a cell shows if its value is unknown"""
+TEXTS = "state", "arguments"
+"""the headings of columns that are aligned left"""
+Row = Mapping[str, RenderableType]
+"""heading → cell"""
 
 
 def make_table(*headings: str, gap: int = 2) -> Table:
@@ -24,6 +30,21 @@ def make_table(*headings: str, gap: int = 2) -> Table:
     )
     for column, heading in enumerate(headings):
         table.add_column(heading, justify="right" if column else "left", no_wrap=True)
+    return table
+
+
+def status_table(
+    rows: Sequence[Row], styles: Sequence[str] = (), hidden: int = 0, gap: int = 2
+) -> Table:
+    """Return a table of workers, machines or networks, which leaves out `hidden` further rows."""
+    table = make_table(*rows[0] if rows else (), gap=gap)
+    for column in table.columns:
+        if column.header in TEXTS:
+            column.justify = "left"
+    for row, style in zip(rows, chain(styles, repeat("")), strict=False):
+        table.add_row(*row.values(), style=style)
+    if hidden > 0:
+        table.add_row(f"… and {hidden} more", style="dim")
     return table
 
 

@@ -41,7 +41,7 @@ from decent.files.machines import ACTIVE, Machine, MembershipRecord, read_machin
 from decent.files.records import Status
 from decent.observe import contribution, harm, machines, sooner
 from decent.observe.console import DisplayGuard, MessageStream, wrap_message
-from decent.observe.formatting import format_count, format_share, format_value, make_table
+from decent.observe.formatting import Row, format_count, format_share, format_value, status_table
 from decent.observe.method import has_plain_view
 from decent.runtime.shared.waiting import describe_wait, format_duration
 
@@ -212,13 +212,6 @@ class LiveView:
         """Summarise the workers' statuses for the progress line."""
         return describe_statuses(self._statuses, len(self._names), not self.is_plain)
 
-    def _headings(self) -> Sequence[str]:
-        """Return the headings of the table."""
-        headings = ["worker", "state", "", "step", "loss", "exchanges", "MB sent"]
-        if self._console.width >= WIDE:
-            headings.append("steps shared")
-        return headings
-
     def _print(self, line: str) -> None:
         """Print a progress line if it has changed and the output is not a terminal."""
         if line != self._printed and not self._console.is_terminal:
@@ -258,16 +251,11 @@ class LiveView:
 
     def _details(self, statuses: Sequence[Status], rows: int) -> list[RenderableType]:
         """Return a row for each worker with its exchanges, and a table of the machines."""
-        headings = self._headings()
-        table = make_table(*headings)
+        table = status_table([*map(self._row, statuses[:rows])], hidden=len(statuses) - rows)
         table.expand = True
-        table.columns[1].justify = "left"
-        table.columns[2].ratio = 1  # the progress bar takes all free space
-        for status in statuses[:rows]:
-            table.add_row(*self._row(status)[: len(headings)])
+        for column in table.columns[2:3]:
+            column.ratio = 1  # the progress bar takes all free space
         more: list[RenderableType] = []
-        if len(statuses) > rows:
-            more.append(Text(f"  … and {len(statuses) - rows} more", style="dim"))
         if len(self._machines) > 1:
             shown = sorted(self._machines, key=lambda each: each.state not in ACTIVE)
             room = max(rows - len(statuses) - 5, 2)
@@ -282,24 +270,14 @@ class LiveView:
             self._names[worker] if worker < len(self._names or ()) else str(worker)
         )
 
-    def _row(self, status: Status) -> list[RenderableType]:
-        state = status.get("state", STATES[0])
-        if state == "training" and status.get("catching_up"):
-            state = "catching up"
-        step = status.get("step") or 0
-        steps = status.get("steps", status.get("end"))
+    def _row(self, status: Status) -> Row:
         sent = status.get("bytes_sent")
-        style = STYLES.get(state, "red" if state in FAILED else "cyan")
-        return [
-            self._name(status),
-            Text(state, style=style),
-            ProgressBar(total=steps or 1, completed=step, complete_style=style),
-            f"{step:.6g}/{steps:.6g}" if steps else "",
-            format_value(status.get("loss"), ".3f"),
-            format_value(status.get("exchanges"), ".0f"),
-            format_value(None if sent is None else sent / 1e6, ".1f"),
-            format_share(contribution.contribution_from_status(status)),
-        ]
+        row = {"worker": self._name(status), **progress_cells(status)}
+        row["exchanges"] = format_value(status.get("exchanges"), ".0f")
+        row["MB sent"] = format_value(None if sent is None else sent / 1e6, ".1f")
+        if self._console.width >= WIDE:
+            row["steps shared"] = format_share(contribution.contribution_from_status(status))
+        return row
 
     def __enter__(self) -> Self:
         if self._console.is_terminal:
@@ -314,6 +292,22 @@ class LiveView:
             self._live.stop()
             if self._printed:
                 self._print(self._progress_text())
+
+
+def progress_cells(status: Status) -> Row:
+    """Return the cells that show how far a worker or a network is."""
+    state = status.get("state", STATES[0])
+    if state == "training" and status.get("catching_up"):
+        state = "catching up"
+    step = status.get("step") or 0
+    steps = status.get("steps", status.get("end"))
+    style = STYLES.get(state, "red" if state in FAILED else "cyan")
+    return {
+        "state": Text(state, style=style),
+        "": ProgressBar(total=steps or 1, completed=step, complete_style=style),
+        "step": f"{step:.7g}/{steps:.7g}" if steps else "",
+        "loss": format_value(status.get("loss"), ".3f"),
+    }
 
 
 # one line
@@ -455,7 +449,7 @@ class SpeedMeter:
         }
         self._seen = {name: self._seen.get(name, deque()) for name in training}
         rates = [
-            _steps_per_second(self._seen[name], status.get("step") or 0, now_s)
+            steps_per_second(self._seen[name], status.get("step") or 0, now_s)
             for name, status in training.items()
         ]
         if max(rates, default=0) <= 0:
@@ -470,7 +464,7 @@ class SpeedMeter:
         return text
 
 
-def _steps_per_second(seen: deque[tuple[float, int]], step: int, now_s: float) -> float:
+def steps_per_second(seen: deque[tuple[float, int]], step: int, now_s: float) -> float:
     """Add `step` to the history `seen`, and return the recent steps per second; 0 if unknown.
 
     Of slow steps, only whole ones count.

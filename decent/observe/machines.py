@@ -12,7 +12,7 @@ from rich.table import Table
 
 from decent.files.machines import ACTIVE, Machine, MembershipRecord, State
 from decent.files.records import Status, Summary
-from decent.observe.formatting import ABSENT, format_metric, format_value, make_table
+from decent.observe.formatting import ABSENT, Row, format_metric, format_value, status_table
 
 STYLES = {"lost": "yellow", "silent": "yellow", "failed": "red", "removed": "dim"}
 WORKER_STATES = {"dead": "failed", "leaving": "training", "keeping": "stopped", "kept": "stopped"}
@@ -52,27 +52,26 @@ def as_machine(name: str, status: Status) -> Machine:
 def overview_table(machines: Sequence[Machine], rows: int, planned: int = 0) -> Table:
     """Return the one table of a default run. If the steps are `planned`, it has progress bars."""
     noun = "machine" if any(each.here for each in machines) else "worker"
-    table = make_table(noun, "state", "", "step", "work", "train loss", gap=1)
-    table.columns[0].max_width = 24
-    table.columns[1].justify = "left"
     shown = [*zip(machines, _work_shares(machines), strict=True)]
     if len(shown) > rows:
         shown.sort(key=lambda each: (not each[0].here, each[0].state not in ACTIVE))
-    for machine, work in shown[:rows]:
-        style = STYLES.get(machine.state, "")
-        table.add_row(
-            _name_in_table(machine),
-            machine.state,
-            ProgressBar(planned, machine.step, 12, complete_style=style or "cyan")
+    styles = [STYLES.get(each.state, "") for each, _ in shown]
+    cells: list[Row] = [
+        {
+            noun: _name_in_table(each),
+            "state": each.state,
+            "": ProgressBar(planned, each.step, 12, complete_style=style or "cyan")
             if planned
             else "",
-            f"{machine.step}/{planned}" if planned else str(machine.step),
-            work,
-            format_metric("loss", machine.loss),
-            style=style,
-        )
-    if len(shown) > rows:
-        table.add_row(f"… and {len(shown) - rows} more", style="dim")
+            "step": f"{each.step}/{planned}" if planned else str(each.step),
+            "work": work,
+            "train loss": format_metric("loss", each.loss),
+        }
+        for (each, work), style in zip(shown, styles, strict=True)
+    ]
+    table = status_table(cells[:rows], styles, len(cells) - rows, gap=1)
+    for column in table.columns[:1]:
+        column.max_width = 24
     return table
 
 
@@ -93,15 +92,9 @@ def machines_table(machines: Sequence[Machine], width: int = 1000, rows: int = 1
         columns["arguments"] = [
             _truncate_left(shlex.join(each.arguments), width - used) for each in machines
         ]
-    table = make_table(*columns)
-    for column in table.columns:
-        if column.header in ("state", "arguments"):
-            column.justify = "left"
-    for machine, cells in zip(machines[:rows], zip(*columns.values(), strict=True), strict=False):
-        table.add_row(*cells, style=STYLES.get(machine.state, ""))
-    if len(machines) > rows:
-        table.add_row(f"… and {len(machines) - rows} more", style="dim")
-    return table
+    cells = [dict(zip(columns, each, strict=True)) for each in zip(*columns.values(), strict=True)]
+    styles = [STYLES.get(each.state, "") for each in machines]
+    return status_table(cells[:rows], styles, len(cells) - rows)
 
 
 def _name_in_table(machine: Machine) -> str:

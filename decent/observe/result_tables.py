@@ -28,7 +28,7 @@ from decent.observe.formatting import (
     format_metric,
     format_share,
     format_value,
-    make_table,
+    status_table,
 )
 from decent.observe.method import describe_method, has_plain_view
 from decent.observe.sites import has_metrics, held_out_table, metrics_table, sites_table
@@ -316,11 +316,10 @@ def full_table(workers: list[WorkerSummary], in_pairs: bool) -> Table:
 
 
 def _worker_table(workers: list[WorkerSummary], columns: Columns, gap: int = 2) -> Table:
-    table = make_table(*columns, gap=gap)
-    table.columns[0].justify = "right"
-    for worker in workers:
-        cells = [cell(worker) for cell in columns.values()]
-        table.add_row(*cells, style="" if worker["alive"] else "red")
+    rows = [{heading: cell(each) for heading, cell in columns.items()} for each in workers]
+    table = status_table(rows, ["" if each["alive"] else "red" for each in workers], gap=gap)
+    for column in table.columns[:1]:
+        column.justify = "right"
     return table
 
 

@@ -15,23 +15,13 @@ from collections.abc import Callable, Sequence
 from statistics import fmean
 from typing import Any
 
-from rich.console import Console, RenderableType
-from rich.progress_bar import ProgressBar
-from rich.text import Text
+from rich.console import Console
 
 from decent.experts.model.records import COMMON
 from decent.files.records import Status
-from decent.observe.formatting import format_count, format_value
-from decent.observe.live import (
-    FAILED,
-    SPEED_AFTER_S,
-    SPEED_OVER_S,
-    STYLES,
-    LiveView,
-)
+from decent.observe.formatting import Row, format_count
+from decent.observe.live import LiveView, progress_cells, steps_per_second
 from decent.runtime.shared.waiting import format_duration
-
-HEADINGS = ("network", "state", "", "step", "loss")
 
 
 class TrainingsView(LiveView):
@@ -46,21 +36,8 @@ class TrainingsView(LiveView):
     def _describe(self) -> str:
         return describe_trainings(self._statuses)
 
-    def _headings(self) -> Sequence[str]:
-        return HEADINGS
-
-    def _row(self, status: Status) -> list[RenderableType]:
-        state = status.get("state", "waiting")
-        step = status.get("step") or 0
-        steps = status.get("steps") or 0
-        style = STYLES.get(state, "red" if state in FAILED else "cyan")
-        return [
-            status.get("name", ""),
-            Text(state, style=style),
-            ProgressBar(total=steps or 1, completed=step, complete_style=style),
-            f"{step:,}/{steps:,}",
-            format_value(status.get("loss"), ".3f"),
-        ]
+    def _row(self, status: Status) -> Row:
+        return {"network": status.get("name", ""), **progress_cells(status)}
 
 
 def describe_trainings(statuses: Sequence[Status]) -> str:
@@ -110,7 +87,9 @@ class TrainingSpeedMeter:
         """
         training = [each for each in statuses if each.get("state") == "training"]
         for each in training:
-            self._measure(each.get("name"), each.get("step") or 0)
+            seen = self._seen.setdefault(each.get("name"), deque())
+            if rate := steps_per_second(seen, each.get("step") or 0, self._clock()):
+                self._rates[each.get("name")] = rate
         common = [each for each in training if each.get("name") == COMMON]
         if not common:
             self._rates.pop(COMMON, None)
@@ -125,19 +104,6 @@ class TrainingSpeedMeter:
         if common:
             return f"{speed}, {format_duration(self._left_s(common))} left for the common model"
         return f"{speed}, {format_duration(self._left_s(statuses))} left"
-
-    def _measure(self, name: Any, step: int) -> None:
-        """Update the speed of one network."""
-        if step == 0:  # it is still starting
-            return
-        now_s = self._clock()
-        seen = self._seen.setdefault(name, deque())
-        seen.append((now_s, step))
-        while seen[0][0] < now_s - SPEED_OVER_S and len(seen) > 2:
-            seen.popleft()
-        before_s, before = seen[0]
-        if now_s - before_s >= SPEED_AFTER_S and step > before:
-            self._rates[name] = (step - before) / (now_s - before_s)
 
     def _left_s(self, statuses: Sequence[Status]) -> float:
         """Estimate the seconds until all networks are trained, at the current parallelism."""
