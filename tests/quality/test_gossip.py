@@ -11,7 +11,10 @@ from decent.model.devices import torch_threads
 
 METHODS = find_experiment("methods")
 SETTINGS = METHODS.settings(fast=False)
-RELEASED_LOSSES = {"text, 4 workers": [2.2365, 2.1745, 2.176], "images, 4 workers": [0.428, 0.4239, 0.4312]}
+RELEASED_LOSSES = {
+    "text, 4 workers": [2.2365, 2.1745, 2.176],
+    "images, 4 workers": [0.428, 0.4239, 0.4312],
+}
 """of gossip on each seed, as the experiment of 0.8.0 has them"""
 
 
