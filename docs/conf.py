@@ -25,6 +25,7 @@ MOVED = {
     "choosing": "methods",
     "coming-from": "scripts",
     "commands": "index",
+    "continuous": "methods",
     "dadao": "simulation",
     "design": "architecture",
     "docstrings": "api",
@@ -33,9 +34,11 @@ MOVED = {
     "means-or-pairs": "methods",
     "objectives": "tasks",
     "rounds": "dynamics",
+    "run-folder": "files",
     "serving": "experts",
     "single-merge": "quickstart",
     "testbed": "developer-tools",
+    "waits": "troubleshooting",
     "where": "architecture",
 }
 """Former pages, which links from elsewhere may lead to, and where their contents are now."""

@@ -19,7 +19,7 @@ from decent.cli.declarations import DeclaredSetting, all_settings
 PLACE = re.compile(r"(<!-- (\w+):? ?([\w ]*) -->\n).*?(<!-- end of \2 -->)", re.S)
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
-FIGURES = ROOT / "experiments/methods/results/figures.json"
+RESULTS = ROOT / "experiments/methods/results"
 COLUMNS = "all", "gossip", "Streaming DiLoCo", "blocking local SGD", "all-reduce"
 
 
@@ -31,18 +31,23 @@ def written(page: str) -> str:
 def table_of_methods() -> str:
     """Return the speed-ups and losses in the cells that have all contenders, as Markdown."""
     lines = [f"| | {' | '.join(COLUMNS)} |", "|---|" + "--:|" * len(COLUMNS)]
-    for name, rows in json.loads(FIGURES.read_text())["figures"]["cells"].items():
+    for name, rows in json.loads((RESULTS / "figures.json").read_text())["figures"][
+        "cells"
+    ].items():
         if rows.keys() >= {*COLUMNS}:
             entries = ["{speedup:.1f} ({loss:.2f})".format(**rows[each]) for each in COLUMNS]
             lines.append(f"| {name} | {' | '.join(entries)} |")
     return "\n".join(lines) + "\n"
 
 
-def table_of_jobs() -> str:
-    stored = json.loads((ROOT / "experiments/jobs/results/figures.json").read_text())
-    columns = "job", "Mbit/s", "alone", "decent", "DDP, fp16", "PowerSGD", "DiLoCo, often"
-    rows = stored["figures"]["table"]
-    return reference.markdown(columns, ([str(row[key]) for key in columns] for row in rows))
+def table_of_slow_links() -> str:
+    """Return the comparison on slow links, with gossip at its own best rate."""
+    stored = [json.loads((RESULTS / f"{name}.json").read_text()) for name in ("slow", "tuned")]
+    rows = {row["method"]: row for part in stored for row in part["rows"]}
+    del rows["gossip in signs"]
+    names = {"alone": "one machine", "gossip": "**decent's gossip**", "all": "decent's default"}
+    cells = ([names.get(name, name), row["loss"], row["speed-up"]] for name, row in rows.items())
+    return reference.markdown(("method", "held-out loss", "speed-up"), cells)
 
 
 def stored_summary() -> str:
@@ -77,7 +82,7 @@ def default(setting: DeclaredSetting) -> str:
 TABLES = {
     "settings": table,
     "methods": table_of_methods,
-    "jobs": table_of_jobs,
+    "slow": table_of_slow_links,
     "summary": stored_summary,
     "defaults": reference.table_of_defaults,
     "messages": reference.table_of_messages,

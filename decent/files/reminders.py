@@ -1,7 +1,7 @@
 """Explain a wait that has no time limit, while the waiting thread is blocked.
 
-docs/waits.md lists all waits. A worker's loops use `runtime.shared.waiting`, which also informs the
-launcher.
+docs/troubleshooting.md lists all waits. A worker's loops use `runtime.shared.waiting`, which also
+informs the launcher.
 """
 
 from __future__ import annotations
