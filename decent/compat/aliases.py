@@ -497,6 +497,7 @@ EXPERIMENTS: dict[str, str] = {
     "outer-race": "worth",
     "outer-steps": "worth",
     "overlap": "worth",
+    "race": "jobs",
     "wide-area": "worth",
 }
 """experiments of `decent dev reproduce` → those that replace them"""

@@ -9,7 +9,7 @@
 Drift does not change x + x̃, and an exchange does not change the mean of each slot. So only
 gradients move the mean over workers of (x + x̃)/2. This is true for the mean of x as well, as long
 as all workers drift by the same clock. If they do not, the mean of x is the better model
-(experiments/acid-merge). A single worker has η = 0 and α̃ = ½, which is plain gradient descent. If
+(experiments/acid). A single worker has η = 0 and α̃ = ½, which is plain gradient descent. If
 exchanges are slower than planned, η has to follow the achieved rates; otherwise the momentum
 overshoots and diverges. α̃ is a ratio of χ's, and does not change.
 

@@ -17,7 +17,7 @@ MOST = 12
 """the most edges that are shown"""
 GOOD_BITS = 1.0
 LEAST_BITS = 0.1
-"""bits per parameter and step: the middle and the slowest link of experiments/worth"""
+"""bits per parameter and step: the middle and the slowest link of the experiment `worth`"""
 
 
 def render_forecast(forecast: dict[str, Any]) -> RenderableType:

@@ -29,9 +29,9 @@ from sklearn.datasets import load_digits
 HERE = Path(__file__).resolve().parent
 sys.path[0] = str(HERE.parent)
 
-from race import uplinks  # noqa: E402
-from race.cells import Uplink  # noqa: E402
+import uplinks  # noqa: E402
 from stored_tables import Row, store_rows  # noqa: E402
+from uplinks import Uplink  # noqa: E402
 
 from decent.dev.testbed import Testbed  # noqa: E402
 from decent.dev.testbed.hosts import run_tool  # noqa: E402

@@ -18,7 +18,7 @@ HERE = Path(__file__).resolve().parent
 sys.path.append(str(HERE.parent))
 
 from clothes_trials import Figures, Trial, folder_of, plan_budget, run_trial  # noqa: E402
-from race.losses import descend  # noqa: E402
+from searches import descend  # noqa: E402
 from stored_tables import Row, store_rows  # noqa: E402
 
 from decent.experts import open_pipeline  # noqa: E402

@@ -8,23 +8,27 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from jobs.runs import DILOCOS, MACHINES, METHODS, Job, Run, execute
+from jobs.runs import DILOCOS, MACHINES, Job, Result, Run, execute
+from msgspec import to_builtins
 from msgspec.structs import replace
-from race.ledger import Ledger, Result
-from race.losses import descend
+from searches import descend
 
-from decent.dev.reproduce.provenance import describe_commit, digest_code, digest_experiment
+from decent.dev.reproduce.provenance import (
+    KeptResults,
+    describe_commit,
+    digest_code,
+    digest_experiment,
+)
 
 HERE = Path(__file__).resolve().parent
 STORED = HERE / "results/runs.jsonl"
-KINDS = "alone", "tuning", "rival", "decent"
 OUTER_LRS = {0.9: 0.7, 0.5: 0.7, 0.0: 1.0}
 """where the search begins, by momentum: from the published DiLoCo to plain local SGD"""
 
 
 @dataclass
 class Contest:
-    ledger: Ledger
+    kept: KeptResults
     tuning_seed: int
     code: str = digest_experiment(HERE) + digest_code([HERE / "scripts"])
     """Only runs of this code count. That holds for the rivals too, because speeds drift."""
@@ -34,17 +38,17 @@ class Contest:
         runs = [Run(job, "alone", seed) for seed in seeds for job in jobs]
 
         def work_on(core: int) -> list[Result]:
-            return [self._result("alone", run, core) for run in runs[core::MACHINES]]
+            return [self._result(run, core) for run in runs[core::MACHINES]]
 
         with ThreadPoolExecutor(MACHINES) as pool:
             list(pool.map(work_on, range(MACHINES)))
-        return {job: [self._result("alone", run) for run in runs if run.job == job] for job in jobs}
+        return {job: [self._result(run) for run in runs if run.job == job] for job in jobs}
 
     def together(self, run: Run) -> Result:
         """Return the result of a run on two machines. DiLoCo is tuned first."""
         if run.contender in DILOCOS:
             run = self.tune_diloco(run)
-        return self._result("decent" if run.contender in METHODS else "rival", run)
+        return self._result(run)
 
     def tune_diloco(self, run: Run) -> Run:
         """Choose the outer momentum and then the rate, by the loss on half of the job's data."""
@@ -53,15 +57,15 @@ class Contest:
 
         def loss(momentum: float, lr: float) -> float:
             trial = Run(half, run.contender, self.tuning_seed, outer_lr=lr, outer_momentum=momentum)
-            return self._result("tuning", trial)["loss"]
+            return self._result(trial)["loss"]
 
         momentum = min(OUTER_LRS, key=lambda each: loss(each, OUTER_LRS[each]))
         lr = descend(partial(loss, momentum), OUTER_LRS[momentum])
         return replace(run, outer_lr=lr, outer_momentum=momentum)
 
-    def _result(self, kind: str, run: Run, first_core: int = 0) -> Result:
+    def _result(self, run: Run, first_core: int = 0) -> Result:
         def measure() -> Result:
             with TemporaryDirectory() as home:
                 return execute(run, Path(home), first_core) | {"commit": describe_commit()}
 
-        return self.ledger.get(kind, {"code": self.code, "run": run}, measure)
+        return self.kept.get(self.code, [to_builtins(run)], measure)

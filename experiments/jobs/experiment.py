@@ -8,13 +8,12 @@ from typing import Any
 
 import msgspec
 from jobs import standings
-from jobs.contest import KINDS, STORED, Contest
-from jobs.runs import RIVALS, Job, Run
+from jobs.contest import STORED, Contest
+from jobs.runs import RIVALS, Frozen, Job, Run
 from jobs.standings import NAMES, Figures
-from race.cells import Frozen
-from race.ledger import Ledger
 
 from decent.dev.reproduce import Progress, style
+from decent.dev.reproduce.provenance import KeptResults
 
 COLOURS = {"default": style.VERMILION, "gossip": style.ORANGE}
 LONGEST = 1.25
@@ -40,8 +39,8 @@ def measure(settings: dict[str, Any], progress: Progress) -> Figures:
         snapshot_download(job.model, allow_patterns=["*.json", "*.txt", "model.safetensors"])
     with TemporaryDirectory() as folder:
         keeps = plan.keep and STORED.parent.exists()  # an installed wheel has no results
-        ledger = Ledger(STORED if keeps else Path(folder, STORED.name), KINDS)
-        return compare(plan, Contest(ledger, plan.tuning_seed), progress)
+        kept = KeptResults(STORED if keeps else Path(folder, STORED.name))
+        return compare(plan, Contest(kept, plan.tuning_seed), progress)
 
 
 def compare(plan: Settings, contest: Contest, progress: Progress) -> Figures:

@@ -12,10 +12,11 @@ import sys
 import time
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
-from race import uplinks
-from race.cells import Frozen, Uplink
-from race.ledger import Result
+import uplinks
+from msgspec import Struct
+from uplinks import Uplink
 
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
@@ -39,6 +40,13 @@ KEPT_BYTES = 4_000_000_000
 """glibc keeps freed memory, or each step would spend time on page faults"""
 POLL_S = 0.05
 LIMIT_S = 2 * 3600
+
+
+Result = dict[str, Any]
+
+
+class Frozen(Struct, frozen=True, forbid_unknown_fields=True):
+    """An immutable record that refuses unknown keys."""
 
 
 class Job(Frozen):

@@ -6,8 +6,7 @@ from heapq import nlargest
 from statistics import fmean, median
 from typing import Any, NamedTuple
 
-from jobs.runs import EPOCHS
-from race.ledger import Result
+from jobs.runs import EPOCHS, Result
 
 from decent.observe.sooner import speedup_with_start
 

@@ -16,10 +16,11 @@ from huggingface_hub import snapshot_download
 HERE = Path(__file__).resolve().parent
 sys.path[0] = str(HERE.parent)
 
-from jobs.contest import KINDS, STORED, Contest  # noqa: E402
+from jobs.contest import STORED, Contest  # noqa: E402
 from jobs.runs import Job, Run  # noqa: E402
-from race.ledger import Ledger  # noqa: E402
 from stored_tables import Row, store_rows  # noqa: E402
+
+from decent.dev.reproduce.provenance import KeptResults  # noqa: E402
 
 SETTINGS = tomllib.loads((HERE / "run.toml").read_text())["full"]
 SEEDS = SETTINGS["seeds"]
@@ -81,4 +82,4 @@ if __name__ == "__main__":
     for job in JOBS.values():
         snapshot_download(job.model, allow_patterns=["*.json", "*.txt", "model.safetensors"])
     for part in sys.argv[1:] or PARTS:
-        store_rows(HERE, part, PARTS[part](Contest(Ledger(STORED, KINDS), SETTINGS["tuning_seed"])))
+        store_rows(HERE, part, PARTS[part](Contest(KeptResults(STORED), SETTINGS["tuning_seed"])))

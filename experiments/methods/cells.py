@@ -3,25 +3,21 @@
 from __future__ import annotations
 
 import math
-import sys
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 import virtual_workers
+from problems import Learner, Problem, problem_of
 from torch.nn.utils import clip_grad_norm_
-from worth.problems import Learner, Problem, problem_of
+from trainings import small_problem
 
 from decent.learning.scaled_rates import lr_scaling_power
 from decent.model.vector import Layout
 from decent.runtime.attached.step_size import GradientNorm, StepSize
 from decent.schedule import stream
 from decent.worker import Worker
-
-sys.path.append(str(Path(__file__).parents[1] / "quality"))
-from trainings import small_problem
 
 STRAY = 0.2
 """the share of skewed samples that belong to any worker, and not to the one of their class"""

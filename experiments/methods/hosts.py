@@ -32,9 +32,9 @@ from transformers.utils.logging import disable_progress_bar
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+import uplinks
 from methods import trainer_script
-from race import uplinks
-from race.cells import Uplink
+from uplinks import Uplink
 
 from decent.dev.reproduce.provenance import describe_commit
 from decent.dev.testbed.hosts import run_tool

@@ -27,16 +27,16 @@ import click
 HERE = Path(__file__).resolve().parent
 sys.path[0] = str(HERE.parent)
 
-from race import uplinks  # noqa: E402
-from race.cells import Uplink  # noqa: E402
+import uplinks  # noqa: E402
 from stored_tables import Row, store_rows  # noqa: E402
+from uplinks import Uplink  # noqa: E402
 
 from decent.config.averaging import DEFAULTS  # noqa: E402
 from decent.dev.testbed.hosts import run_tool  # noqa: E402
 from decent.files.run_folder import RunFolder  # noqa: E402
 from decent.files.writing import read_json  # noqa: E402
 
-SCRIPT = str(HERE.parent / "race/script.py")
+SCRIPT = str(HERE / "gpt_script.py")
 DECENT = sys.executable, "-m", "decent"
 WORKERS = 4
 SEEDS = 1, 2, 3

@@ -12,7 +12,7 @@ import torch
 from methods.cells import Cell, PartLearner, Result
 
 sys.path.append(str(Path(__file__).parents[1] / "worth"))
-from worth.rivals import Run, sparse_loco, streaming_diloco, streaming_endings
+from methods.rivals import Run, sparse_loco, streaming_diloco, streaming_endings
 
 GRADIENT_BITS = 16
 MEAN_BITS = 8

@@ -27,10 +27,10 @@ import click
 HERE = Path(__file__).resolve().parent
 sys.path[0] = str(HERE.parent)
 
+import uplinks  # noqa: E402
 from methods.encoder_script import BATCH  # noqa: E402
-from race import uplinks  # noqa: E402
-from race.cells import Uplink  # noqa: E402
 from stored_tables import Row, store_rows  # noqa: E402
+from uplinks import Uplink  # noqa: E402
 
 SCRIPT = HERE / "encoder_script.py"
 PROJECT = HERE.parents[1]

@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from race import uplinks
+import uplinks
 
 from decent.dev.testbed import Testbed
 from decent.dev.testbed.hosts import run_tool

@@ -14,11 +14,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import uplinks
 from huggingface_hub import snapshot_download
 from methods import trainer_script
 from methods.hosts import held_out_loss
-from race import uplinks
-from race.cells import Uplink
+from uplinks import Uplink
 
 from decent.dev.testbed.hosts import run_tool
 from decent.files.run_folder import RunFolder

@@ -18,13 +18,13 @@ from pathlib import Path
 import plateau
 import student
 import torch
+import uplinks
 from fleet import Fleet, run_script
 from huggingface_hub import snapshot_download
 from methods import trainer_script
 from methods.hosts import held_out_loss
-from race import uplinks
-from race.cells import Uplink
 from stored_tables import Row
+from uplinks import Uplink
 
 from decent.files.run_folder import RunFolder
 from decent.runtime.shared.checkpoint_files import Checkpoints

@@ -18,10 +18,10 @@ from pathlib import Path
 
 import student
 import torch
+import uplinks
 from fleet import Fleet, run_script
-from race import uplinks
-from race.cells import Uplink
 from stored_tables import Row
+from uplinks import Uplink
 
 from decent.dev.testbed.hosts import run_tool
 

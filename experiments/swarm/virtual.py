@@ -4,7 +4,6 @@ each parameter meanwhile. Each machine trains on batches of its own, as under to
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import cache
@@ -14,8 +13,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from problems import Learner
+from trainings import small_problem
 from virtual_workers import JITTER
-from worth.problems import Learner
 
 from decent import config as configs
 from decent.inputs.churn import Change, Churn, read_churn
@@ -27,9 +27,6 @@ from decent.topology import Link
 from decent.transport import configured
 from decent.worker import Driver, Packet, Worker
 from decent.worker.wire.messages import GROUP, Mix, Training
-
-sys.path.append(str(Path(__file__).parents[1] / "quality"))
-from trainings import small_problem
 
 STEP_S = 10.0
 LR = 0.1

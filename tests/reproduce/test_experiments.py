@@ -8,14 +8,14 @@ import runpy
 from pathlib import Path
 
 import pytest
+from searches import descend
 
-from decent.dev.reproduce.experiment import Experiment
+from decent.dev.reproduce.experiment import Experiment, experiments, find_experiment
+from decent.dev.reproduce.provenance import KeptResults
 from decent.dev.reproduce.run import readme_with
 
 HOME = Path(__file__).resolve().parents[2] / "experiments"
-OTHERS = ("__pycache__", "programs", "baselines", "swarm")  # with their own commands and tests
-FOLDERS = [path for path in HOME.iterdir() if path.is_dir() and path.name not in OTHERS]
-EXPERIMENTS = [Experiment(path) for path in sorted(FOLDERS)]
+EXPERIMENTS = experiments()
 
 
 @pytest.mark.parametrize("experiment", EXPERIMENTS, ids=lambda each: each.name)
@@ -40,15 +40,21 @@ def test_the_page_shows_a_full_run_with_its_commit_and_misses(experiment: Experi
 @pytest.mark.parametrize("experiment", EXPERIMENTS, ids=lambda each: each.name)
 def test_the_page_shows_every_plot(experiment: Experiment) -> None:
     shown = set(re.findall(r"!\[[^\]]*\]\(([^)]+)\)", experiment.readme.read_text()))
-    kinds = ("*.svg", "*.png")
-    drawn = {f"results/{path.name}" for kind in kinds for path in experiment.results.glob(kind)}
+    drawn = {*experiment.results.glob("*.svg"), *experiment.results.glob("*.png")}
     assert drawn
-    assert shown == drawn
+    paths = {experiment.folder / name for name in shown}
+    assert {path for path in paths if path.parent == experiment.results} == drawn
 
 
-@pytest.mark.parametrize("experiment", EXPERIMENTS, ids=lambda each: each.name)
-def test_each_experiment_is_in_the_list(experiment: Experiment) -> None:
-    assert f"({experiment.name}/README.md)" in (HOME / "README.md").read_text()
+def test_each_folder_is_in_the_list() -> None:
+    listed = re.findall(r"\(([\w-]+)/README.md\)", (HOME / "README.md").read_text())
+    assert set(listed) == {path.parent.name for path in HOME.glob("*/README.md")}
+    assert {each.folder.name for each in EXPERIMENTS} <= set(listed)
+
+
+@pytest.mark.parametrize("name", ["dadao-star", "experiments/dadao-star/"])
+def test_a_part_is_found_by_its_name_and_by_its_former_folder(name: str) -> None:
+    assert find_experiment(name) == Experiment(HOME / "dadao", "dadao_star")
 
 
 def test_a_missed_aim_is_shown_below_the_table() -> None:
@@ -62,9 +68,14 @@ def test_jobs_use_no_run_of_other_code(tmp_path: Path, monkeypatch: pytest.Monke
 
     losses = iter([1, 2])
     monkeypatch.setattr(contest, "execute", lambda *_: {"loss": next(losses)})
-    ledger = contest.Ledger(tmp_path / "runs.jsonl", contest.KINDS)
+    kept = KeptResults(tmp_path / "runs.jsonl")
     run = contest.Run(None, "default")
-    assert [contest.Contest(ledger, 0, code).together(run)["loss"] for code in "aab"] == [1, 1, 2]
+    assert [contest.Contest(kept, 0, code).together(run)["loss"] for code in "aab"] == [1, 1, 2]
+
+
+@pytest.mark.parametrize("best", [0.125, 1, 8])
+def test_the_search_finds_the_best_learning_rate(best: float) -> None:
+    assert descend(lambda lr: abs(lr - best), 1) == best
 
 
 def test_the_swarm_experiment_sees_a_small_run_heal() -> None:

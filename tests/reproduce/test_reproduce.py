@@ -207,3 +207,16 @@ def test_a_wide_table_loses_no_figure_in_the_terminal(tiny: Path) -> None:
     shown = reproduce("tiny-sum", "--fast").stdout
     assert "…" not in shown
     assert all(str(700 + k) in shown for k in range(7))
+
+
+def test_a_part_writes_its_own_table_and_leaves_out_what_only_plots_need(tiny: Path) -> None:
+    (tiny / "other_sum.py").write_text(PROGRAM)
+    (tiny / "other_sum.toml").write_text('plot_only = ["products"]' + RUN + EXPECT)
+    (tiny / "README.md").write_text(README + "<!-- other-sum -->\n<!-- /other-sum -->\n")
+    assert reproduce("other-sum").exit_code == 0
+    page = (tiny / "README.md").read_text()
+    assert page.startswith(README + "<!-- other-sum -->\n\n| factor | product |")
+    assert figures(tiny / "results/other-sum")["figures"].keys() == {"kept", "table"}
+    assert (tiny / "results/other-sum/products.svg").exists()
+    assert reproduce("other-sum", "-o", "out").exit_code == 0
+    assert "products" in figures(Path("out"))["figures"]

@@ -14,8 +14,8 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.parametrize(
     ("table", "page"),
-    [("many workers", "experiments/worth/README.md"), ("unequal workers", "docs/unequal.md")],
+    [("many workers", "experiments/methods/README.md"), ("unequal workers", "docs/unequal.md")],
 )
 def test_a_page_has_the_measured_table(table: str, page: str) -> None:
-    results = json.loads((ROOT / "experiments/worth/results/figures.json").read_text())
+    results = json.loads((ROOT / "experiments/methods/results/worth/figures.json").read_text())
     assert markdown(results["figures"][table]) in (ROOT / page).read_text()

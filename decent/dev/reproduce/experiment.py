@@ -1,5 +1,8 @@
 """An experiment is a folder: find it, read it, and compare its figures with those expected.
 
+Experiments on one question share a folder and its README. Each is then a *part*: a program
+NAME.py, and a file NAME.toml with what run.toml and expect.toml would have.
+
 `expect.toml` is a list of checks:
 
     [[check]]
@@ -29,15 +32,6 @@ from decent.errors import ConfigError, InputError
 from decent.inputs import finder, toml
 
 Settings = dict[str, Any]
-
-
-class ExperimentDescription(Strict, frozen=True):
-    """An experiment's `run.toml`: title, claim, full settings, and overrides for a fast run."""
-
-    title: str
-    claim: str
-    full: Settings
-    fast: Settings
 
 
 class AcceptedRange(Strict, frozen=True):
@@ -86,6 +80,19 @@ class ExpectedResults(Strict, frozen=True):
     check: list[ExpectedResult]
 
 
+class ExperimentDescription(Strict, frozen=True):
+    """An experiment's `run.toml`: title, claim, full settings, and overrides for a fast run."""
+
+    title: str
+    claim: str
+    full: Settings
+    fast: Settings
+    plot_only: tuple[str, ...] = ()
+    """figures that are drawn, and then left out of the experiment's own results/"""
+    check: tuple[ExpectedResult, ...] = ()
+    """the checks of a part"""
+
+
 class CheckResult(msgspec.Struct, frozen=True):
     """The result of checking a measurement against its range; `value` is None if it is missing."""
 
@@ -98,13 +105,14 @@ class CheckResult(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class Experiment:
-    """A folder with run.toml, expect.toml, experiment.py and README.md."""
+    """A folder with run.toml, expect.toml, experiment.py and README.md, or a `part` of one."""
 
     folder: Path
+    part: str = ""
 
     @property
     def name(self) -> str:
-        return self.folder.name
+        return self.part.replace("_", "-") or self.folder.name
 
     @property
     def readme(self) -> Path:
@@ -113,7 +121,12 @@ class Experiment:
     @property
     def results(self) -> Path:
         """The folder with the figures and plots that the README shows."""
-        return self.folder / "results"
+        return self.folder / "results" / (self.name if self.part else "")
+
+    @property
+    def marker(self) -> str:
+        """The name in the comments of the README between which the table is."""
+        return self.name if self.part else "measured"
 
     @property
     def installed(self) -> bool:
@@ -122,7 +135,7 @@ class Experiment:
 
     def describe(self) -> ExperimentDescription:
         """Return the content of run.toml."""
-        return toml.load(self.folder / "run.toml", ExperimentDescription)
+        return toml.load(self.folder / f"{self.part or 'run'}.toml", ExperimentDescription)
 
     def settings(self, fast: bool) -> Settings:
         """Return the settings of a full or a fast run."""
@@ -133,6 +146,8 @@ class Experiment:
 
     def checks(self) -> list[ExpectedResult]:
         """Return the content of expect.toml."""
+        if self.part:
+            return list(self.describe().check)
         return toml.load(self.folder / "expect.toml", ExpectedResults).check
 
     def function(self, name: str) -> Any:
@@ -142,21 +157,32 @@ class Experiment:
         experiments share.
         """
         sys.path += [str(self.folder), str(self.folder.parent)]
-        path = self.folder / "experiment.py"
+        path = self.folder / f"{self.part or 'experiment'}.py"
         return finder.load_object(f"{path}:{name}", InputError, f"experiment {self.name!r}:")
 
 
 def experiments() -> list[Experiment]:
     """Return all experiments that come with decent, sorted by name."""
-    return [Experiment(path) for path in finder.included_files("experiments").values()]
+    found = [Experiment(path) for path in finder.included_files("experiments").values()]
+    for path in finder.included_folder("experiments").glob("*/*.toml"):
+        if path.with_suffix(".py").is_file():
+            found.append(Experiment(path.parent, path.stem))
+    return sorted(found, key=lambda each: each.name)
 
 
 def find_experiment(name: str) -> Experiment:
     """Return the experiment with this name, or the one in this folder."""
+    parts = {each.name: each for each in experiments() if each.part}
+    former = name.removeprefix("experiments/").rstrip("/")
+    if former in parts | EXPERIMENTS and not Path(name, "run.toml").exists():
+        name = former  # it had a folder of its own in a release
     if name in EXPERIMENTS:
         warn_about_flag(f"the experiment {name}", f"was replaced by {EXPERIMENTS[name]}")
         name = EXPERIMENTS[name]
-    return Experiment(finder.find_file("experiment", name, "experiments", InputError).resolve())
+    if name in parts:
+        return parts[name]
+    folder = finder.find_file("experiment", name, "experiments", InputError, parts)
+    return Experiment(folder.resolve())
 
 
 def check_figures(

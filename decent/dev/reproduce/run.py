@@ -64,7 +64,8 @@ def reproduce(
     plot = experiment.function("plot")
     updates_readme = out is None and not fast and not experiment.installed
     if updates_readme:
-        replace_table(experiment.readme.read_text(), [], experiment.readme)  # fail now, not later
+        page = experiment.readme.read_text()
+        replace_table(page, [], experiment.readme, marker=experiment.marker)  # fail now, not later
         folder = experiment.results
     else:
         name = f"reproduce-{experiment.name}-fast" if fast else f"reproduce-{experiment.name}"
@@ -73,12 +74,11 @@ def reproduce(
     code = {"commit": describe_commit(), "digest": digest_experiment(experiment.folder)}
     start_s = time.perf_counter()
     with torch_threads(1):  # otherwise the last digits depend on the number of cores
-        figures = without_non_finite(
-            measure(settings, progress)
-        )  # as JSON has them, also for plots and checks
+        figures = without_non_finite(measure(settings, progress))  # as JSON has them
     wall_s = time.perf_counter() - start_s
     for name, data in _draw_plots(plot, figures).items():
         write_atomic(folder / name, data)
+    left_out = experiment.describe().plot_only if updates_readme else ()
     result = {
         "experiment": experiment.name,
         "decent": __version__,
@@ -86,7 +86,7 @@ def reproduce(
         "fast": fast,
         "settings": settings,
         "wall_s": round(wall_s, 1),
-        "figures": figures,
+        "figures": {name: value for name, value in figures.items() if name not in left_out},
     }
     write_stored(folder / "figures.json", result)
     if updates_readme:
@@ -104,7 +104,8 @@ def readme_with(experiment: Experiment, stored: dict[str, Any]) -> str:
             value = format_cell(each.value)
             caption.append(f"**Missed:** {each.says}: {value}, expected {each.expected}.")
     page = experiment.readme.read_text()
-    return replace_table(page, figures.get("table", []), experiment.readme, "\n\n".join(caption))
+    rows = figures.get("table", [])
+    return replace_table(page, rows, experiment.readme, "\n\n".join(caption), experiment.marker)
 
 
 def _draw_plots(plot: Callable[[Figures, Path], None], figures: Figures) -> dict[str, bytes]:

@@ -15,8 +15,6 @@ from typing import Any
 from decent.errors import ConfigError
 
 Row = dict[str, Any]
-BEGIN, END = "<!-- measured -->", "<!-- /measured -->"
-"""lines of a README between which its table is"""
 ABSENT = "–"
 
 
@@ -68,11 +66,14 @@ def markdown(rows: Sequence[Row]) -> str:
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def replace_table(page: str, rows: Sequence[Row], path: Path, caption: str = "") -> str:
+def replace_table(
+    page: str, rows: Sequence[Row], path: Path, caption: str = "", marker: str = "measured"
+) -> str:
     """Put these rows and their `caption` into the text of a README. `path` is for the error."""
-    pattern = re.compile(f"{re.escape(BEGIN)}.*?{re.escape(END)}", re.S)
+    begin, end = f"<!-- {marker} -->", f"<!-- /{marker} -->"
+    pattern = re.compile(f"{re.escape(begin)}.*?{re.escape(end)}", re.S)
     if len(pattern.findall(page)) != 1:
         message = f"{path} has no place for the table"
-        raise ConfigError(message, remedy=f"add the lines {BEGIN} and {END} once")
-    table = "\n\n".join(filter(None, [BEGIN, markdown(rows), caption, END]))
+        raise ConfigError(message, remedy=f"add the lines {begin} and {end} once")
+    table = "\n\n".join(filter(None, [begin, markdown(rows), caption, end]))
     return pattern.sub(lambda _: table, page)

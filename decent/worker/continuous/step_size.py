@@ -14,7 +14,7 @@ plain mean would, and that is divided between two factors:
         workers only move further apart
     g   of an update, as it is added to the common model. It helps if values are sent rarely
 
-experiments/quality has the measurements.
+experiments/methods has the measurements.
 """
 
 from __future__ import annotations
