@@ -338,21 +338,11 @@ def describe_statuses(statuses: Sequence[Status], workers: int = 0, details: boo
     if state == "training" and all(each.get("catching_up") for each in alive):
         return f"catching up: {parts[0]}, {alive[0]['catching_up']}"
     parts += filter(None, dict.fromkeys(map(_doing, alive)))
-    steps = [each.get("step") or 0 for each in alive] or [0]
-    first, last = min(steps), max(steps)
-    if last:
-        text = f"steps {first}–{last}" if first < last else f"step {last}"
-        planned = max(each.get("steps") or 0 for each in statuses)
-        if planned:
-            text += f" of {planned}"
-        parts.append(text)
-    losses = [each.get("loss") for each in alive]
-    finite = [loss for loss in losses if loss is not None and math.isfinite(loss)]
-    if finite:
-        parts.append(f"loss {fmean(finite):.3g}")
+    steps = describe_steps(alive, planned_by=statuses)
+    parts += filter(None, [steps, describe_loss(alive)])
     if to_optimum := [*filter(None, (each.get("to_optimum") for each in alive))]:
         parts.append(f"distance to the optimum {fmean(to_optimum):.2g}")
-    if details and last and any("exchanges" in each for each in alive):
+    if details and steps and any("exchanges" in each for each in alive):
         exchanges = fmean(each.get("exchanges") or 0 for each in alive)
         sent = sum(each.get("bytes_sent") or 0 for each in statuses) / 1e6
         parts.append(f"{exchanges:.0f} exchanges per worker")
@@ -365,6 +355,23 @@ def describe_statuses(statuses: Sequence[Status], workers: int = 0, details: boo
         parts.append(f"{format_count(int(relays), 'connection')} through a relay")
     parts += _describe_delays(alive)
     return f"{state}: {', '.join(parts)}"
+
+
+def describe_steps(statuses: Sequence[Status], planned_by: Sequence[Status]) -> str:
+    """Return a text such as "steps 300–520 of 1000"; empty before the first step."""
+    steps = [each.get("step") or 0 for each in statuses]
+    if not any(steps):
+        return ""
+    text = f"steps {min(steps)}–{max(steps)}" if min(steps) < max(steps) else f"step {steps[0]}"
+    planned = max(each.get("steps") or 0 for each in planned_by)
+    return f"{text} of {planned}" if planned else text
+
+
+def describe_loss(statuses: Sequence[Status]) -> str:
+    """Return the mean of the finite losses as a text; empty if there are none."""
+    losses = [each.get("loss") for each in statuses]
+    finite = [loss for loss in losses if loss is not None and math.isfinite(loss)]
+    return f"loss {fmean(finite):.3g}" if finite else ""
 
 
 def _doing(status: Status) -> str:

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
+from typing import Literal
 
-from decent.worker.codecs import Codec
+from decent.schedule import Continuous, Schedule
+from decent.worker.codecs import Codec, Sign
 from decent.worker.context import Context, Limits, LocalPeers, Record
 from decent.worker.costs import RunLoop, run_here
 from decent.worker.deferred import DeferredWork
 from decent.worker.ledger.ledger import Ledger
 from decent.worker.pace import StepClock
+
+MethodName = Literal["all", "gossip", "whole models"]
 
 
 @dataclass(frozen=True)
@@ -48,6 +52,12 @@ class RunSettings:
     """whether a model that is behind has the weight 0 (see `staleness`)"""
     shapes: tuple[tuple[int, ...], ...] = ()
     """of the tensors in the model, if they are known"""
+
+    def method(self, schedule: Schedule) -> MethodName:
+        """Name the way to average. Users may choose it by a schedule or a codec alone."""
+        if isinstance(schedule, Continuous):
+            return "all"
+        return "gossip" if isinstance(self.codec, Sign) else "whole models"
 
 
 @dataclass(frozen=True)

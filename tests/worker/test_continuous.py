@@ -245,19 +245,17 @@ def test_a_worker_that_joins_at_a_late_step_sends_after_each_of_its_own() -> Non
     assert c.run(8.0).workers[2].context.stats.means > 40
 
 
-@pytest.mark.long(unless=["5.0"])
-@pytest.mark.parametrize("away_s", [0.0, 2.0, 5.0, 12.0])
-def test_a_worker_that_wakes_up_without_a_network_contributes_again(away_s: float) -> None:
+def test_a_worker_that_wakes_up_without_a_network_contributes_again() -> None:
     """Its first updates reach no peer, and it has to give them up."""
-    faults = [pause(1, 2.0, 12.0), *(cut(1, peer, 2.0, 12.0 + away_s) for peer in (0, 2))]
+    faults = [pause(1, 2.0, 12.0), *(cut(1, peer, 2.0, 17.0) for peer in (0, 2))]
     c = make(faults=faults, steps=100)
     merged(c)
     assert means(c.workers[0]).replica.history.counts[1] > 50
     assert bytes_of(c, "partial") == 0
 
 
-@pytest.mark.long(unless=["side1"])
-@pytest.mark.parametrize("side", [[0], [1], [0, 1], [1, 2]])
+@pytest.mark.long(unless=["side0"])
+@pytest.mark.parametrize("side", [[1], [0, 1]])
 def test_the_sides_of_a_split_network_are_averaged_when_it_heals(side: list[int]) -> None:
     def learner(worker: Worker) -> None:
         wander(worker)

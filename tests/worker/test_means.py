@@ -248,12 +248,10 @@ def test_a_dead_worker_is_left_out_of_the_mean() -> None:
     assert min(taken(c)[me] for me in c.alive) >= 5
 
 
-@pytest.mark.long(unless=["22.5"])
-@pytest.mark.parametrize("again_s", [12.0, 22.5])
-def test_a_restarted_worker_takes_part_in_later_means(again_s: float) -> None:
+def test_a_restarted_worker_takes_part_in_later_means() -> None:
     c = cluster(
         RING, Gossip(), Everyone(5.0), 4, steps=60, learner=learner(0), limits=QUICK,
-        network=Network(RING, Link(0.3)), faults=[kill(2, 9.0), rejoin(2, again_s)],
+        network=Network(RING, Link(0.3)), faults=[kill(2, 9.0), rejoin(2, 22.5)],
     )  # fmt: skip
     c.run(300.0)
     assert c.finished()

@@ -8,7 +8,6 @@ includes it.
 from __future__ import annotations
 
 import heapq
-import math
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -20,7 +19,13 @@ from rich.console import Console
 from decent.experts.model.records import COMMON
 from decent.files.records import Status
 from decent.observe.formatting import Row, format_count
-from decent.observe.live import LiveView, progress_cells, steps_per_second
+from decent.observe.live import (
+    LiveView,
+    describe_loss,
+    describe_steps,
+    progress_cells,
+    steps_per_second,
+)
 from decent.runtime.shared.waiting import format_duration
 
 
@@ -54,15 +59,8 @@ def describe_trainings(statuses: Sequence[Status]) -> str:
         if 0 < count < len(states):
             parts.append(f"{count} {state}")
     left = [each for each in statuses if each.get("state") not in ("done", "failed")]
-    steps = [each.get("step") or 0 for each in left]
-    if any(steps):
-        first, last = min(steps), max(steps)
-        text = f"steps {first}–{last}" if first < last else f"step {last}"
-        parts.append(f"{text} of {max(each.get('steps') or 0 for each in left)}")
-    losses = [each.get("loss") for each in left if each.get("state") == "training"]
-    finite = [loss for loss in losses if loss is not None and math.isfinite(loss)]
-    if finite:
-        parts.append(f"loss {fmean(finite):.3g}")
+    training = [each for each in left if each.get("state") == "training"]
+    parts += filter(None, [describe_steps(left, planned_by=left), describe_loss(training)])
     state = "training"
     if not left:
         state = "failed" if "failed" in states else "done"

@@ -14,11 +14,10 @@ from decent.runtime.communicator.threads import LoopThreads
 from decent.runtime.communicator.trial import ONE_BIT, WARM_UP, TrialPair
 from decent.runtime.shared.communicator_process import CommunicatorSpec
 from decent.runtime.shared.earlier_values import LISTED
-from decent.schedule import Continuous, stream
+from decent.schedule import stream
 from decent.system import WINDOWS
 from decent.system.tuning import keep_freed_memory
 from decent.worker import Limits
-from decent.worker.codecs import Sign
 from decent.worker.codes import dense, sparse
 from decent.worker.codes.common import PIECE, WIDER
 from decent.worker.continuous.budget import FILL
@@ -40,14 +39,14 @@ LEAST_GAIN = 1.15
 def calibrate(spec: CommunicatorSpec) -> CommunicatorSpec:
     """Return `spec` with this machine's costs, and with only as many threads as are of use."""
     limits = spec.settings.limits
-    has_kernels = isinstance(spec.schedule, Continuous) or isinstance(spec.settings.codec, Sign)
-    if not has_kernels or spec.values < limits.dense_from:
+    method = spec.settings.method(spec.schedule)
+    if method == "whole models" or spec.values < limits.dense_from:
         return replace(spec, threads=1)  # a small model costs little next to its messages
     dense.loops()
     gc.freeze()  # so that the collections below are short
     threads = _useful_threads(spec.values, spec.threads)
     costs = measure_costs(spec.values, threads)
-    if isinstance(spec.settings.codec, Sign) and Tensors(spec.settings.shapes).are_mostly_wide:
+    if method == "gossip" and Tensors(spec.settings.shapes).are_mostly_wide:
         costs = with_factors(costs)
     settings = replace(spec.settings, limits=replace(limits, costs=costs))
     return replace(spec, settings=settings, threads=threads)

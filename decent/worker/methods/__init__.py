@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from decent.schedule import Continuous
-from decent.worker.codecs import Sign
+from collections.abc import Callable
+
 from decent.worker.methods.base import Method, WorkerParts
 from decent.worker.methods.continuous import ContinuousMethod
 from decent.worker.methods.gossip import GossipMethod
 from decent.worker.methods.whole import WholeModels
+from decent.worker.setup import MethodName
 
-
-def make_method(parts: WorkerParts) -> Method:
-    """Return the method that a worker's schedule and codec ask for."""
-    if isinstance(parts.schedule, Continuous):
-        return ContinuousMethod(parts)
-    if isinstance(parts.settings.codec, Sign):
-        return GossipMethod(parts)
-    return WholeModels(parts)
+METHODS: dict[MethodName, Callable[[WorkerParts], Method]] = {
+    "all": ContinuousMethod,
+    "gossip": GossipMethod,
+    "whole models": WholeModels,
+}
