@@ -50,8 +50,8 @@ from decent.topology.families import FAMILIES
 
 DEFAULT = "digits"
 """the configuration of a run for which none is given, except for how its workers average"""
-REPORT_AFTER_S = 20.0
-"""A run of at least this length gets a report at its end. Drawing one takes a second or two."""
+REPORT_AFTER_S = 100.0
+"""A run of at least this length gets a report at its end. Drawing one takes about two seconds."""
 STATUS_EVERY_S = 1.0
 """the time between two updates of status.json"""
 OnStatus = Callable[[list[Status]], object]
