@@ -98,7 +98,7 @@ def test_greetings_of_login_shells_are_not_in_the_output(
     assert sorted(messages) == ["a:0 │ Welcome, {}", "b:1 │ Welcome, {}"]
 
 
-@pytest.mark.long(unless=["all"])
+@pytest.mark.long(unless=["all-host"])
 @pytest.mark.real
 @pytest.mark.parametrize(("averaging", "meets_at"), [("all", "host"), ("gossip", "relay")])
 def test_one_command_for_all_hosts(
