@@ -127,6 +127,7 @@ def test_the_docs_state_the_limits_of_the_code() -> None:
         "nesting": [MAX_DEPTH],
         "a whole number": [MAX_DIGITS],
         "workers of a run": [configs.MAX_WORKERS],
+        "workers at a time": [configs.PLACES],
         "workers of a topology": [edges.MAX_WORKERS],
         "edges": [edges.MAX_EDGES],
         "workers of the graph `complete`": [complete],

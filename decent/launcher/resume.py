@@ -32,7 +32,7 @@ from decent.files import digests
 from decent.files.hidden import noted_paths
 from decent.files.machines import read_machines
 from decent.files.run_folder import RunFolder
-from decent.files.writing import read_json, write_atomic, write_json
+from decent.files.writing import folder_lock, read_json, write_atomic, write_json
 from decent.inputs import toml, trust
 from decent.inputs.script import NONE, Script
 from decent.launcher.machine.stored import best_cut, checkpoints_in_cut
@@ -390,10 +390,11 @@ def prepare_resume(
             f"change its size, to at most {PLACES}",
         )
     damaged: list[str] = []
-    if told:
-        spans = _points_of_all_machines(out, run, damaged)
-    else:
-        spans = checkpoint_files.resume_points(out, config.places, run.group_size, damaged)
+    with folder_lock(out):  # a run that goes on replaces its checkpoints while they are read
+        if told:
+            spans = _points_of_all_machines(out, run, damaged)
+        else:
+            spans = checkpoint_files.resume_points(out, config.places, run.group_size, damaged)
     if not spans:
         what = "all checkpoints are damaged" if damaged else "this run has no checkpoint"
         raise ConfigError(

@@ -11,6 +11,7 @@ import os
 import shutil
 import signal
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from decent.files import digests
 from decent.inputs import trust
 from decent.launcher import prepare_resume
 from decent.runtime.shared.checkpoint_files import Checkpoints, resume_points
+from decent.system.locks import PathLock
 from launcher.jobs import Job, Statuses, config, locked_elsewhere
 
 pytestmark = pytest.mark.real
@@ -180,6 +182,16 @@ def test_files_that_are_not_needed_may_be_damaged(broken: Path, tmp_path: Path, 
     (run / name).parent.mkdir(exist_ok=True)
     (run / name).write_text("{}")
     assert prepare_resume(run).spans == resume_points(run, 3)
+
+
+def test_the_checkpoints_of_a_run_that_goes_on_are_not_judged(broken: Path, tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    shutil.copytree(broken, run)
+    newest(run, 1, "gossip").unlink()  # as a worker does after its next checkpoint
+    with closing(PathLock(run)) as launchers:
+        assert launchers.acquire(wait=False)
+        with pytest.raises(InputError, match="this run is still running"):
+            prepare_resume(run)
 
 
 @pytest.mark.parametrize("part", ["gossip", "training"])
