@@ -15,6 +15,7 @@ from decent.testing import Cluster, Fault, Limits, Network, Pace, cluster, cut, 
 from decent.topology import Link, family
 from decent.worker import StepClock, Worker
 from decent.worker.codecs import Sign
+from decent.worker.peers.staleness import Staleness
 from decent.worker.wire.messages import Part, Training
 
 STEPS = 200
@@ -123,3 +124,17 @@ def test_a_sleep_in_the_first_steps_does_not_make_a_round_as_long(asleep_at_s: f
     c = make(2, [pause(1, asleep_at_s, 30.0)], schedule=Continuous())
     rounds_s = [c.run(30 + k / 4).workers[1].means.sender.round_s for k in range(60)]
     assert max(rounds_s) < Limits.dead_s / 3
+
+
+@pytest.mark.parametrize("ahead", [0, 3, 6, 50])
+def test_workers_that_resume_together_are_not_behind_whoever_steps_first(ahead: int) -> None:
+    """The peer's checkpoint was taken some steps later than this worker's."""
+    own, peer = (Staleness(is_used=True) for _ in range(2))
+    for each, reached in (own, 80), (peer, 80 + ahead):
+        each.restore({"reached": reached})
+        each.trust_peers()
+    own.hear(1, peer.standing(0, 0.0), True, 0.0)
+    own.on_steps(1, 0.1)
+    peer.on_steps(2, 0.2)
+    own.hear(1, peer.standing(0, 0.2), True, 0.2)
+    assert not own.is_behind
