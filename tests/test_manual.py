@@ -15,6 +15,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from PIL import Image
+from sklearn.datasets import dump_svmlight_file
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
 ROOT = Path(__file__).resolve().parents[1]
@@ -94,6 +95,8 @@ def write_files_of_reader(page: Path, folder: Path) -> None:
         for number in range(100):
             pixels = draws.integers(256, size=(32, 32, 3), dtype=np.uint8)
             Image.fromarray(pixels).save(folder / "photos" / label / f"{number}.png")
+    features = draws.uniform(-1, 1, (270, 13))
+    dump_svmlight_file(features, features[:, 0] > 0, str(folder / "heart_scale"), zero_based=False)
     cell = {"cell_type": "code", "metadata": {}, "source": CELL}
     (folder / "train.ipynb").write_text(json.dumps({"nbformat": 4, "cells": [cell]}))
     (folder / "sft.yaml").write_text(SFT_SETTINGS)

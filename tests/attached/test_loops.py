@@ -280,7 +280,8 @@ def test_a_friend_gets_the_same_files(
         friend.check_exit(friend.start("join", code, "--yes", "-o", "run"), 0)
         project.check_exit(inviter, 0)
     project.run.check_merged([0, 1])
-    assert len(both.together.noted("read")) == 2 * len(both.alone.noted("read"))
+    steps = [each["steps"] for each in project.run.summary["workers"]]
+    assert steps == [len(both.alone.noted("read"))] * 2  # those of catching up are not computed
     parts = [each for each in both.together.noted("read") if len(each) > 2]  # 2: it has no part
     assert sum(map(len, parts)) < 1.1 * both.alone.read().total()
     for each in (project, friend):
