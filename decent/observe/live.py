@@ -368,7 +368,7 @@ def describe_steps(statuses: Sequence[Status], planned_by: Sequence[Status]) -> 
 
 
 def describe_loss(statuses: Sequence[Status]) -> str:
-    """Return the mean of the finite losses as a text; empty if there are none."""
+    """Return a text such as "loss 0.41", the mean of the finite losses; empty without any."""
     losses = [each.get("loss") for each in statuses]
     finite = [loss for loss in losses if loss is not None and math.isfinite(loss)]
     return f"loss {fmean(finite):.3g}" if finite else ""

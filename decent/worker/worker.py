@@ -42,7 +42,7 @@ from decent.worker.contacts.ratio import RatioWait
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.means.reductions import FIRST_MEAN
 from decent.worker.memos import Memos
-from decent.worker.methods import METHODS
+from decent.worker.methods import make_method
 from decent.worker.methods.base import WorkerParts
 from decent.worker.methods.mixing_meter import MixingMeter
 from decent.worker.pace import AdaptiveMomentum, RateMeter, check_system
@@ -162,7 +162,7 @@ class Worker:
             self.wait,
             self._continue_at,
         )
-        self.method = METHODS[settings.method(schedule)](parts)
+        self.method = make_method(parts)
         self.exchanges = self.method.exchanges
         self.means = self.method.means
         self.meetings = self.method.meetings

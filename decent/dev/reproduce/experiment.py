@@ -90,7 +90,7 @@ class ExperimentDescription(Strict, frozen=True):
     plot_only: tuple[str, ...] = ()
     """figures that are drawn, and then left out of the experiment's own results/"""
     check: tuple[ExpectedResult, ...] = ()
-    """the checks of a part"""
+    """a part has all its checks here"""
 
 
 class CheckResult(msgspec.Struct, frozen=True):
@@ -145,10 +145,13 @@ class Experiment:
         return description.full
 
     def checks(self) -> list[ExpectedResult]:
-        """Return the content of expect.toml."""
+        """Return the checks in expect.toml, and those next to the settings."""
         if self.part:
             return list(self.describe().check)
-        return toml.load(self.folder / "expect.toml", ExpectedResults).check
+        expected = toml.load(self.folder / "expect.toml", ExpectedResults).check
+        if (self.folder / "run.toml").exists():
+            expected += self.describe().check
+        return expected
 
     def function(self, name: str) -> Any:
         """Return the function `measure` or `plot` of experiment.py.

@@ -15,3 +15,8 @@ METHODS: dict[MethodName, Callable[[WorkerParts], Method]] = {
     "gossip": GossipMethod,
     "whole models": WholeModels,
 }
+
+
+def make_method(parts: WorkerParts) -> Method:
+    """Return the method that a worker's settings name."""
+    return METHODS[parts.settings.method(parts.schedule)](parts)

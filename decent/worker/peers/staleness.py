@@ -127,7 +127,8 @@ class Staleness:
         gain = standing.reached - self._front
         was_away = self._front - self._heard.at(now_s) < standing.floor and not self._is_resuming
         self._front = standing.reached
-        if standing.floor or not self._is_resuming:  # else both resume, from other checkpoints
+        are_both_resuming = self._is_resuming and not standing.floor
+        if not are_both_resuming:  # a peer's later checkpoint is no sign of an absence
             self._heard.add(gain, now_s)
         if was_away or standing.is_behind or not (self.has_model and self.is_mixing()):
             self._change_lags(gain)
