@@ -135,7 +135,8 @@ def test_the_same_command_continues_in_each_phase(start: Start) -> None:
         process.send_signal(signal.SIGINT)
         assert process.wait(30) == 130
     assert "sending the data" not in LOG.read_text()
-    assert "continues from step" in next(Path().glob("a/.decent/experts/*/common.log")).read_text()
+    logs = [each.read_text() for each in Path().glob("[ab]/.decent/experts/*/common.log")]
+    assert sum("continues from step" in log for log in logs) == 1  # only the leader says so
     assert start("c:2").wait() == 0, LOG.read_text()
     assert "c continues expert_" in LOG.read_text()
 
