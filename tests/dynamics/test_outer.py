@@ -10,7 +10,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.dynamics import Diloco, Gasloc, Noloco, System, exchange
+from decent.dynamics import Array, Diloco, Gasloc, Noloco, System, exchange
 from decent.errors import DynamicsError
 from decent.testing import systems
 
@@ -41,6 +41,15 @@ def test_diloco_equals_sgd_on_the_mean_difference(method: Diloco, seed: int) -> 
             np.testing.assert_array_equal(state[0], state[1])
 
 
+def after_round(system: System, states: Array, steps: Array, partner: Array) -> Array:
+    """Return states after local `steps`, an exchange with each `partner`, and the outer step."""
+    states[:, 0] += steps
+    for one, other in enumerate(partner):
+        if one < other:
+            exchange(system, states[one], states[other])
+    return system.outer @ states
+
+
 @given(st.builds(Noloco, pull=st.floats(0.1, 1.5), **RATES), st.integers(0, 99))
 def test_noloco_equals_the_method_of_rounds(method: Noloco, seed: int) -> None:
     """m_i ← μ m_i + ε mean(θ − φ) + π (mean(φ) − φ_i), over i and its partner; φ_i ← φ_i + m_i."""
@@ -53,11 +62,7 @@ def test_noloco_equals_the_method_of_rounds(method: Noloco, seed: int) -> None:
         sent = eps * steps + pull * phi
         m = mu * m + (sent + sent[partner]) / 2 - pull * phi
         phi = phi + m
-        states[:, 0] += steps
-        for one, other in enumerate(partner):
-            if one < other:
-                exchange(system, states[one], states[other])
-        states = system.outer @ states
+        states = after_round(system, states, steps, partner)
         np.testing.assert_allclose(states[:, 0], phi, rtol=0, atol=1e-10)
 
 
@@ -72,11 +77,7 @@ def test_gasloc_equals_the_published_recursion(method: Gasloc, seed: int) -> Non
         w = theta + method.lr * steps
         w = w - method.pull * (w - w[partner]) / 2
         theta, last = w + method.momentum * (w - last), w
-        states[:, 0] += steps
-        for one, other in enumerate(partner):
-            if one < other:
-                exchange(system, states[one], states[other])
-        states = system.outer @ states
+        states = after_round(system, states, steps, partner)
         np.testing.assert_allclose(states[:, 0], theta, rtol=0, atol=1e-10)
 
 

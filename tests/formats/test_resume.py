@@ -102,23 +102,14 @@ def test_a_killed_script_resumes_with_its_method(
     """Both workers were killed at step 65 of 120. The last checkpoints of `broken-means` have two
     open parts of a mean, one of them as differences in 8 bits."""
     run = stored(release, name)
-    script = stored(release, "train.py")
-    relocate(run)
-    done = decent("launch", "--resume", run, "--trust", script, "--json")
-    assert done.exit_code == 0, done.output
-    summary = json.loads(done.stdout)
+    summary = check_resumes(run, stored(release, "train.py"), 120)
     assert (summary["schedule"], summary["dynamics"]) == (schedule, dynamics)
-    assert summary["merged_among"] == [0, 1]
-    assert [worker["steps"] for worker in summary["workers"]] == [120, 120]
     assert summary["merged"]["accuracy"] > 0.9
     for me in (0, 1):
         log = (run / "workers" / str(me) / "log.txt").read_text()
         [(steps, scheduled, moments)] = re.findall(r"began (\d+) (\d+) (\d+)", log)
         assert 25 < int(steps) == int(scheduled) < 65
         assert int(moments) == 6  # of Adam, one for each parameter
-    audited = decent("report", "--audit", run, "--json")
-    assert audited.exit_code == 0, audited.output
-    assert json.loads(audited.stdout)["unchecked"] == []
 
 
 @pytest.mark.long(unless=["b8c14e86"])
@@ -163,8 +154,9 @@ def test_an_interrupted_loop_resumes(
     check_resumes(stored(release, name), stored(release, script), steps)
 
 
-def check_resumes(run: Path, script: Path, steps: int) -> None:
-    """Resume a run, whose workers have to end merged after `steps` each, and pass the audit."""
+def check_resumes(run: Path, script: Path, steps: int) -> Any:
+    """Resume a run and return its summary. All workers have to be merged after `steps`, and to
+    pass the audit."""
     workers = len([*run.glob("workers/*")])
     relocate(run)
     done = decent("launch", "--resume", run, "--trust", script, "--json")
@@ -175,6 +167,7 @@ def check_resumes(run: Path, script: Path, steps: int) -> None:
     audited = decent("report", "--audit", run, "--json")
     assert audited.exit_code == 0, audited.output
     assert json.loads(audited.stdout)["unchecked"] == []
+    return summary
 
 
 def test_an_invited_run_continues_when_its_command_is_repeated(stored: Stored) -> None:

@@ -127,16 +127,7 @@ def test_gossip_that_a_script_chooses_is_resumed_and_loses_no_step(project: Proj
         assert run.said(me, "rates") == 2 * [pytest.approx([1.0] * 4)]
 
 
-WHOLE_MEANS = """
-from learner import Learner
-
-own = Learner(width=2000)
-with own.gossip:
-    own.learn(0)
-    own.learn(1)
-    own.end_together()
-    own.train_to(own.gossip.steps + 20 * own.me)
-"""
+WHOLE_MEANS = TWO_LESSONS + "    own.train_to(own.gossip.steps + 20 * own.me)\n"
 
 
 def test_whole_means_over_sockets_end_with_a_rounded_merge(project: Project) -> None:

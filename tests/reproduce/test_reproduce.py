@@ -124,8 +124,10 @@ def test_the_outcome_as_json(tiny: Path) -> None:
     assert found["checks"][0]["value"] == 2
 
 
-def test_an_unexpected_figure_fails_the_run(tiny: Path) -> None:
-    (tiny / "expect.toml").write_text(EXPECT.replace("4.0", "5.0").replace('"kept"', '"gone"'))
+@pytest.mark.parametrize("file", ["expect.toml", "run.toml"])
+def test_an_unexpected_figure_fails_the_run(tiny: Path, file: str) -> None:
+    with (tiny / file).open("a") as checks:
+        checks.write(EXPECT.replace("4.0", "5.0").replace('"kept"', '"gone"'))
     done = reproduce("tiny-sum")
     assert done.exit_code == 1
     assert "MISSED  twice two: 4, expected 5 ± 0.1" in done.stdout

@@ -15,6 +15,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 import torch
+from worker.common import same
 
 from decent import compat, dynamics
 from decent.config import Config, RuntimeTable
@@ -222,16 +223,6 @@ def test_a_tree_in_a_file(tmp_path: Path) -> None:
     assert same(checkpoint_files.read(path), tree)
     assert checkpoint_files.read(path, whole=False)["s"] == tree["s"]
     assert sorted(file.name for file in path.parent.iterdir()) == ["b", "b.xxh3"]
-
-
-def same(a: Any, b: Any) -> bool:
-    if isinstance(a, np.ndarray):
-        return a.dtype == b.dtype and np.array_equal(a, b)
-    if isinstance(a, dict):
-        return a.keys() == b.keys() and all(same(a[key], b[key]) for key in a)
-    if isinstance(a, list):
-        return len(a) == len(b) and all(map(same, a, b))
-    return bool(a == b)
 
 
 @pytest.mark.parametrize("damage", ["cut", "empty", "other", "gone"])

@@ -20,8 +20,6 @@ from decent.compat.tape import Rules
 from decent.dev.reproduce.experiment import find_experiment
 from decent.worker import Limits
 
-TABLES = ("MODULES", "NAMES", "MEMBERS", "ARGUMENTS")
-
 
 def run(program: str, **tables: dict[str, str]) -> tuple[list[str], list[str]]:
     """Run `program` in a process where the tables of aliases also have `tables`.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 
 import pytest
@@ -13,7 +13,6 @@ from decent.transport.zeromq import ReceivedMessage, ZeroMQ
 
 PATIENCE_S = 30.0
 FRAME = 4096
-Carry = Callable[[], None]
 
 
 class Three:

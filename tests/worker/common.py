@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass, replace
+from typing import Any
 
 import numpy as np
 from hypothesis import HealthCheck, Phase, settings
@@ -75,3 +76,14 @@ def remembered(cluster: Cluster) -> int:
     """Return the largest number of replies that a worker stores for a peer."""
     peers = [peer for worker in cluster.workers.values() for peer in worker.peers.values()]
     return max((len(peer.answers.replies) for peer in peers), default=0)
+
+
+def same(a: Any, b: Any) -> bool:
+    """Return whether two trees of a checkpoint are equal to the bit."""
+    if isinstance(a, np.ndarray):
+        return a.dtype == b.dtype and np.array_equal(a, b)
+    if isinstance(a, dict):
+        return a.keys() == b.keys() and all(same(a[key], b[key]) for key in a)
+    if isinstance(a, list):
+        return len(a) == len(b) and all(map(same, a, b))
+    return bool(a == b)

@@ -19,7 +19,7 @@ from decent.topology import Link, family
 from decent.worker import CheckpointSpan, StepClock, UniformClock, Worker, codecs, consistent_cut
 from decent.worker import checkpoint as trees
 
-from .common import Scattered, at_rest, examples, talking, with_invariant
+from .common import Scattered, at_rest, examples, same, talking, with_invariant
 from .ledgers import Ledgers, as_written
 
 STEPS = 14
@@ -236,16 +236,6 @@ def test_a_snapshot_survives_files() -> None:
     for own in c.saved.values():
         values, arrays = trees.pack(own[-1])
         assert same(trees.unpack(values, arrays), own[-1])
-
-
-def same(a: Any, b: Any) -> bool:
-    if isinstance(a, np.ndarray):
-        return a.dtype == b.dtype and np.array_equal(a, b)
-    if isinstance(a, dict):
-        return a.keys() == b.keys() and all(same(a[key], b[key]) for key in a)
-    if isinstance(a, list):
-        return len(a) == len(b) and all(map(same, a, b))
-    return bool(a == b)
 
 
 def test_a_restored_worker_equals_the_original() -> None:
