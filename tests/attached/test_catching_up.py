@@ -189,6 +189,7 @@ def test_a_plain_loop_changes_nothing_until_it_has_caught_up(
     assert saved["norm.num_batches_tracked"] >= PAST
 
 
+@pytest.mark.long
 def test_a_loop_that_stops_while_it_catches_up_fails_alone(
     project: Project, place: RendezvousAddress
 ) -> None:

@@ -206,6 +206,7 @@ toy.note(same=int(model.optimizer.iterations), loss=model.evaluate(x, y, verbose
 """
 
 
+@pytest.mark.long
 def test_keras_with_an_optimizer_of_its_own(project: Project) -> None:
     both = Comparison(project, KERAS)
     both.check_same_job(2)

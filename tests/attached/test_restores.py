@@ -52,7 +52,7 @@ HABITS = {
 }
 
 
-@pytest.mark.long(unless=["a range test-all-2", "a new start-gossip-2", "a roll-back-gossip-2"])
+@pytest.mark.long(unless=["a new start-gossip-2", "a roll-back-gossip-2"])
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("habit", "averaging", "workers"),

@@ -283,6 +283,7 @@ for method in sys.argv[1:]:
 """
 
 
+@pytest.mark.long
 def test_a_simulation_computes_on_its_device_or_refuses_it(strict: Path, tmp_path: Path) -> None:
     methods = ["ideal", "dpsgd", "sgp", "relay", "epidemic", "qgm", "gossip", "all_reduce"]
     methods += ["choco exchange.codec=sign", "noloco method.period=2", "dpsgd workers=70"]

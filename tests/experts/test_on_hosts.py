@@ -94,6 +94,7 @@ def switch_off(host: str) -> None:
             each.kill()
 
 
+@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.timeout(900)
 def test_a_host_is_lost_in_each_phase(start: Start) -> None:

@@ -27,6 +27,7 @@ torch.save(module.state_dict(), f"{decent.world().me}.pt")
 """
 
 
+@pytest.mark.long
 def test_a_killed_trainer_resumes_and_has_the_merged_model(
     job: Job, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -199,6 +199,7 @@ class StopAt:
             raise KeyboardInterrupt
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_a_machine_that_stopped_early_does_not_set_the_run_back(
     tmp_path: Path, place: RendezvousAddress

@@ -204,6 +204,7 @@ def test_the_gallery_on_four_processes(name: str) -> None:
     assert all(each["exchanges"]["completed"] > 4 for each in result.summary["workers"])
 
 
+@pytest.mark.long
 def test_dadao_needs_about_the_gradients_of_its_ideal_simulation() -> None:
     done = command("launch", "ridge", "-n", "8", "-o", "run")
     assert done.exit_code == 0, done.stderr

@@ -344,7 +344,7 @@ def wrong(verdicts: dict[Change, str]) -> dict[Change, str]:
     return {key: each for key, each in verdicts.items() if each not in ("acts", "refused", "named")}
 
 
-@pytest.mark.long(unless=["network-gossip", "dpsgd", "sgp"])
+@pytest.mark.long(unless=["dpsgd", "sgp"])
 @pytest.mark.parametrize("method", METHODS)
 def test_a_key_acts_or_is_refused_or_is_named(method: str) -> None:
     verdicts = verdicts_on(METHODS[method], CHANGES)

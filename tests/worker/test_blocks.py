@@ -100,6 +100,7 @@ class TestWithFewWorkers:
         c = make(4, faults=[resume(17.0)], checkpoint_every=7)
         assert np.std(merged(c) - mean_of_all_steps(4)) < np.std(step_of(0, 0)) / 2
 
+    @pytest.mark.long
     def test_drift_is_corrected(self) -> None:
         assert error_of(0.01, 1, 0.9, corrects=True) < 0.9 * error_of(0.01, 1, 0.9, corrects=False)
 

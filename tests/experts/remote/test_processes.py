@@ -116,6 +116,7 @@ def test_remote_samples_are_the_local_ones_to_rounding(
         torch.testing.assert_close(there, drawn(local, strategy, guidance), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_sampling_continues_after_a_host_was_killed(islands: Islands) -> None:
     """And the other ends in good order when it is asked to."""
