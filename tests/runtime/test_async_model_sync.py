@@ -84,6 +84,18 @@ def mixed(first: torch.dtype, second: torch.dtype) -> nn.Module:
     return model
 
 
+@pytest.mark.parametrize("every_step", [False, True])
+@pytest.mark.parametrize("in_buckets", [False, True])
+def test_the_raised_rate_arrives_with_a_step(in_buckets: bool, every_step: bool) -> None:
+    model, shared = net(), SharedState(1, 26, "float32")
+    sync = ModelSync(inspect_model(model), shared, every_step=every_step)
+    if in_buckets:
+        sync = synchronised(model, shared, every_step=every_step)
+    shared.set_lr_factor(2.0)
+    sync.step()
+    assert sync.lr_factor == 2.0
+
+
 NAMES = "peer", "sparse", "script", "optimizer", "step", "step", "work"
 acts = st.sampled_from(NAMES) | st.integers(0, 5)
 

@@ -235,6 +235,7 @@ class AsyncModelSync(ModelSync):
             return  # the script's graph would repeat what is queued now
         step = self._shared.steps + 1  # the step that has just ended is counted later
         self._steps += 1
+        self._lr_factor = self._shared.lr_factor
         if self._steps == FREE_AFTER and not self._is_grouped:
             self._use_free_memory()
         turns = -(-self.layout.numel // self._max_sent)
