@@ -7,7 +7,7 @@ probes are computed. These depend on the order of the parameters.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -50,8 +50,7 @@ def check_models(run: Path, ledgers: Ledgers, merges: Merges) -> Found:
     for worker in RunFolder(run).existing_workers():
         if not worker.model.exists():
             continue
-        with _open_model(worker.model) as model:
-            owner = model.texts.get(WORKER, str(worker.me))
+        owner = _read_metadata(worker.model).get(WORKER, str(worker.me))
         if owner != str(worker.me):
             yield Finding(f"{worker.model.relative_to(run)} is the model of worker {owner}")
 
@@ -63,10 +62,9 @@ def _check_merged_model(run: Path, path: Path, ledgers: Ledgers, merges: Merges)
         if ledgers and all(ledger.closed for ledger in ledgers.values()):
             yield Finding(f"{name} exists, but no ledger contains a merge")
         return
-    with _open_model(path) as model:
-        if ADAPTERS in model.texts:
-            yield SkippedCheck(f"{name} was not compared: the ledgers have the mean of the factors")
-            return
+    if ADAPTERS in _read_metadata(path):
+        yield SkippedCheck(f"{name} was not compared: the ledgers have the mean of the factors")
+        return
     opened = ledgers[next(iter(merges))].opened
     if opened.chunk is None:
         yield SkippedCheck(
@@ -133,40 +131,21 @@ class _FlatParameters:
     ordered: bool
 
 
-class _ModelFile:
-    """An open file with a model: its tensors by name, and the `texts` of its metadata.
-
-    `parameters` has the names of all tensors except the statistics of norm layers.
-    """
-
-    def __init__(self, path: Path, file: Any) -> None:
-        self.texts: dict[str, str] = dict(file.metadata() or {})
-        names = list(file.keys())
-        self.parameters = [name for name in names if name.rpartition(".")[2] not in STATISTICS]
-        self._path = path
-        self._file = file
-
-    def dtype_of(self, name: str) -> str:
-        """Return a tensor's dtype, such as "F32"."""
-        return str(self._file.get_slice(name).get_dtype())
-
-    def __getitem__(self, name: str) -> Array:
-        if self.dtype_of(name) != "BF16":
-            found: Array = self._file.get_tensor(name)
-            return found
-        with safe_open(self._path, framework="pt") as file:  # numpy has no such type
-            return np.asarray(file.get_tensor(name).float().numpy())
-
-    def relative_rounding_error(self, names: Iterable[str]) -> float:
-        """Return the largest relative rounding error of the numbers in these tensors."""
-        return max((COARSE.get(self.dtype_of(name), 0.0) for name in names), default=0.0)
-
-
 @contextmanager
-def _open_model(path: Path) -> Iterator[_ModelFile]:
+def _open_model(path: Path) -> Iterator[Any]:
     known = DamagedFile.about(path, "a model that can be read")
     with known, safe_open(path, framework="numpy") as file:
-        yield _ModelFile(path, file)
+        yield file
+
+
+def _read_metadata(path: Path) -> dict[str, str]:
+    with _open_model(path) as file:
+        return dict(file.metadata() or {})
+
+
+def _read_bfloat16(path: Path, name: str) -> Array:
+    with safe_open(path, framework="pt") as file:  # numpy has no such type
+        return np.asarray(file.get_tensor(name).float().numpy())
 
 
 def _read_parameters(path: Path) -> _FlatParameters:
@@ -174,13 +153,20 @@ def _read_parameters(path: Path) -> _FlatParameters:
 
     If the file records no order, layers are sorted by number, and a weight comes before its bias.
     """
-    with _open_model(path) as model:
-        ties = json.loads(model.texts.get(ALIASES, "{}"))
-        recorded = [ties.get(name, name) for name in json.loads(model.texts.get(ORDER, "[]"))]
-        names = recorded or sorted(model.parameters, key=_parameter_sort_key)
-        flat = [model[name].reshape(-1) for name in names]
+    texts = _read_metadata(path)
+    with _open_model(path) as file:
+        ties = json.loads(texts.get(ALIASES, "{}"))
+        recorded = [ties.get(name, name) for name in json.loads(texts.get(ORDER, "[]"))]
+        parameters = [name for name in [*file.keys()] if name.rpartition(".")[2] not in STATISTICS]
+        flat = []
+        coarse = 0.0
+        for name in recorded or sorted(parameters, key=_parameter_sort_key):
+            dtype = file.get_slice(name).get_dtype()
+            tensor = _read_bfloat16(path, name) if dtype == "BF16" else file.get_tensor(name)
+            flat.append(tensor.reshape(-1))
+            coarse = max(coarse, COARSE.get(dtype, 0.0))
         values = np.concatenate(flat) if flat else np.zeros(0)
-        return _FlatParameters(values, model.relative_rounding_error(names), ordered=bool(recorded))
+    return _FlatParameters(values, coarse, ordered=bool(recorded))
 
 
 def _parameter_sort_key(name: str) -> list[tuple[int, str]]:
