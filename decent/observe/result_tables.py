@@ -8,6 +8,7 @@ columns in `OPTIONAL` are left out, in their order.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any, Literal
@@ -329,22 +330,16 @@ def _worker_columns(workers: list[WorkerSummary], in_pairs: bool) -> Columns:
     Unless workers average `in_pairs`, the exchange columns are left out if there were no exchanges.
     """
 
-    def exchanges(key: Literal["started", "answered", "means"]) -> Callable[[WorkerSummary], str]:
-        def cell(worker: WorkerSummary) -> str:
-            counts = worker["exchanges"]
-            return format_value(counts.get(key) if counts else None, ".0f")
+    def exchanges(key: Literal["started", "answered", "means"], worker: WorkerSummary) -> str:
+        counts = worker["exchanges"]
+        return format_value(counts.get(key) if counts else None, ".0f")
 
-        return cell
+    def megabytes(direction: Literal["sent", "received"], worker: WorkerSummary) -> str:
+        nbytes = worker["bytes"][direction]
+        return format_value(None if nbytes is None else nbytes / 1e6, ".1f")
 
-    def megabytes(direction: Literal["sent", "received"]) -> Callable[[WorkerSummary], str]:
-        def cell(worker: WorkerSummary) -> str:
-            nbytes = worker["bytes"][direction]
-            return format_value(None if nbytes is None else nbytes / 1e6, ".1f")
-
-        return cell
-
-    def measure(name: str) -> Callable[[WorkerSummary], str]:
-        return lambda worker: format_metric(name, worker["metrics"].get(name))
+    def measure(name: str, worker: WorkerSummary) -> str:
+        return format_metric(name, worker["metrics"].get(name))
 
     def skipped(worker: WorkerSummary) -> str:
         counts = worker["exchanges"]
@@ -362,14 +357,14 @@ def _worker_columns(workers: list[WorkerSummary], in_pairs: bool) -> Columns:
         "steps": lambda worker: format_value(worker["steps"], "d"),
         "steps\nshared": lambda worker: format_share(worker.get("contribution")),
         "train\nloss": lambda worker: format_value(worker["loss"], ".3f"),
-        "started": exchanges("started"),
-        "exchanges\nanswered": exchanges("answered"),
-        "means": exchanges("means"),
+        "started": partial(exchanges, "started"),
+        "exchanges\nanswered": partial(exchanges, "answered"),
+        "means": partial(exchanges, "means"),
         "skipped": skipped,
         "models\nsent": lambda worker: format_value(worker["models_sent"], ".1f"),
-        "MB\nsent": megabytes("sent"),
-        "MB\nrecv": megabytes("received"),
-        **{f"local\n{name}": measure(name) for name in metrics},
+        "MB\nsent": partial(megabytes, "sent"),
+        "MB\nrecv": partial(megabytes, "received"),
+        **{f"local\n{name}": partial(measure, name) for name in metrics},
     }
     if not any(each.get("means") for each in counts):
         del columns["means"]
