@@ -102,8 +102,12 @@ def _name_in_table(machine: Machine) -> str:
 
 
 def _total_work(machines: Sequence[Machine]) -> list[float]:
+    """Return the samples that each machine has trained on; its steps if a batch size is unknown."""
     steps = [each.own_steps + each.extra_samples / (each.batch_size or 1) for each in machines]
-    return _steps_to_samples(machines, steps)
+    pairs = [*zip(machines, steps, strict=True)]
+    if all(machine.batch_size for machine, count in pairs if count):
+        return [count * machine.batch_size for machine, count in pairs]
+    return steps
 
 
 def _work_shares(machines: Sequence[Machine]) -> list[str]:
@@ -114,14 +118,6 @@ def _work_shares(machines: Sequence[Machine]) -> list[str]:
 def _truncate_left(text: str, length: int) -> str:
     """Shorten `text` to `length` by cutting its start, where machines' arguments are equal."""
     return text if len(text) <= length else f"…{text[1 - length :]}"
-
-
-def _steps_to_samples(machines: Sequence[Machine], steps: Sequence[float]) -> list[float]:
-    """Convert each machine's steps to samples; keep the steps if a batch size is unknown."""
-    pairs = [*zip(machines, steps, strict=True)]
-    if all(machine.batch_size for machine, count in pairs if count):
-        return [count * machine.batch_size for machine, count in pairs]
-    return [*steps]
 
 
 class MembershipChanges:
