@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 
 from decent.errors import RuntimeFault
-from decent.files.writing import write_stored
+from decent.files.writing import read_json, write_stored
 
 FILE = "injector.json"
 LOOPBACK = "127.0.0.1"
@@ -39,10 +39,6 @@ class StepCorruption(msgspec.Struct, frozen=True):
     """multiplies the learning rate"""
     values: str = ""
     """the parameters that are overwritten afterwards, and with what, such as "one nan" """
-
-
-class _InjectorAddress(msgspec.Struct):
-    port: int
 
 
 class StepListener:
@@ -75,13 +71,13 @@ def announce_step(run: Path, worker: int, number: int) -> StepCorruption:
     Without an injector nothing is corrupted. Raises RuntimeFault if the injector does not answer.
     """
     try:
-        address = msgspec.json.decode((run / FILE).read_bytes(), type=_InjectorAddress)
+        port = read_json(run / FILE)["port"]
     except FileNotFoundError:
         return StepCorruption()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as connection:
         connection.settimeout(ANSWER_S)
         try:
-            connection.connect((LOOPBACK, address.port))
+            connection.connect((LOOPBACK, port))
             connection.send(msgspec.json.encode(StepNotice(worker, number, os.getpid())))
             return msgspec.json.decode(connection.recv(MAX_BYTES), type=StepCorruption)
         except OSError as error:
