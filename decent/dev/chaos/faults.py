@@ -25,7 +25,8 @@ from decent.config.averaging import works_on_edges
 from decent.errors import ConfigError
 from decent.schedule import stream
 from decent.topology import Topology
-from decent.topology.edges import Edge, connected
+from decent.topology.edges import Edge
+from decent.topology.healing import first_of_each_group
 
 Kind = Literal[
     "kill",
@@ -216,9 +217,7 @@ def _choose_victims(seed: int, topology: Topology, count: int) -> dict[int, int]
     most = min(topology.n - math.ceil(SURVIVORS * topology.n), count)
     chosen: list[int] = []
     for worker in map(int, rng.permutation(topology.n)):
-        left = [each for each in range(topology.n) if each not in (*chosen, worker)]
-        edges = [(left.index(i), left.index(j)) for i, j in topology.edges if {i, j} <= {*left}]
-        if len(chosen) < most and connected(len(left), edges):
+        if len(chosen) < most and len(first_of_each_group(topology, {*chosen, worker})) == 1:
             chosen.append(worker)
     indices = sorted(map(int, rng.choice(count, len(chosen), replace=False)))
     return dict(zip(indices, chosen, strict=True))
