@@ -170,9 +170,7 @@ def measure_growth(most: int) -> Figures:
         engine = _digits_engine(workers, 16, "a2cid2")
         engine.run(2.0)
         before = engine.gradients + engine.exchanges
-        start_s = time.perf_counter()
-        engine.run(2.0 + max(4.0, 2048 / workers))
-        seconds = time.perf_counter() - start_s
+        seconds, _ = _wall_and_cpu_s(partial(engine.run, 2.0 + max(4.0, 2048 / workers)))
         events = engine.gradients + engine.exchanges - before
         rows.append({"workers": workers, "events": events, "us_per_event": 1e6 * seconds / events})
         workers *= 4
@@ -252,9 +250,8 @@ def _digits_engine(workers: int, batch: int, dynamics: str) -> Engine:
 def _seconds_per_gradient(engine: Engine, span: float) -> float:
     """Return the seconds per gradient event, with the exchanges in between."""
     before = engine.gradients
-    start = time.perf_counter()
-    engine.run(engine.time + span)
-    return (time.perf_counter() - start) / (engine.gradients - before)
+    seconds, _ = _wall_and_cpu_s(partial(engine.run, engine.time + span))
+    return seconds / (engine.gradients - before)
 
 
 def _plain_step_s(batch: int, steps: int) -> float:
