@@ -19,7 +19,7 @@ from decent.config import Config
 from decent.errors import ConfigError, RuntimeFault
 from decent.files.journal import Journal
 from decent.files.records import Fault, HeldOut, Outcome, Status, WorkerResult
-from decent.files.run_folder import RunFolder, WorkerFolder
+from decent.files.run_folder import RunFolder
 from decent.inputs.churn import Change, read_churn
 from decent.learning import Trainer
 from decent.learning.curve_budget import AUTO_RECORDS, affordable_points
@@ -98,11 +98,9 @@ class NetworkRun(SimulatedRun):
         self._may_record_less = asked == "auto"
         self._hooks = [ExitStack() for _ in range(n)]  # of each worker on its optimizer
         self._journals: dict[Path | None, Journal] = {}
-        self._folders: list[WorkerFolder | None] = [None] * n
-        if out is not None:
-            self._folders = [RunFolder(out).worker(me) for me in range(n)]
         self._metrics = [
-            self._open_journal(None if each is None else each.metrics) for each in self._folders
+            self._open_journal(RunFolder(out).worker(me).metrics if out else None)
+            for me in range(n)
         ]
         self.held_out: HeldOut | None = None
         self._compared: list[Vector] = []  # on held-out data: the initial model, then each own
@@ -197,7 +195,7 @@ class NetworkRun(SimulatedRun):
         links_modelled = (
             self.topology.links is not None or config.simulation.bandwidth_mbps is not None
         )
-        folder = self._folders[me]
+        folder = RunFolder(self.out).worker(me) if self.out else None
         trace = None
         ledger = None
         if folder is not None and config.runtime.trace:
@@ -444,21 +442,19 @@ class NetworkRun(SimulatedRun):
     def evaluate_merged(self, model: nn.Module, among: list[int]) -> dict[str, float]:
         """Return the merged model's metrics, and compare it with the others on held-out data."""
         if self._compared:
-            self.held_out = self._compare_on_held_out(self._compared, among)
+            self.held_out = self._compare_on_held_out(among)
         return self.trainers[among[0]].evaluate()
 
-    def _compare_on_held_out(
-        self, vectors: Sequence[Vector], among: Sequence[int]
-    ) -> HeldOut | None:
-        """Evaluate each parameter vector and the merged model on every worker's held-out data.
+    def _compare_on_held_out(self, among: Sequence[int]) -> HeldOut | None:
+        """Evaluate each compared vector and the merged model on every worker's held-out data.
 
         Returns None if there are no held-out data.
         """
         model = self.trainers[among[0]].model
-        merged = to_vector(model)
-        totals = np.zeros((len(vectors) + 1, len(among)))
+        vectors = [*self._compared, to_vector(model)]
+        totals = np.zeros((len(vectors), len(among)))
         counts = np.zeros(len(among))
-        for row, vector in enumerate([*vectors, merged]):
+        for row, vector in enumerate(vectors):
             load_vector(model, vector)
             for column, me in enumerate(among):
                 task: Any = self.trainers[me].task
