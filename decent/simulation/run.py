@@ -112,13 +112,13 @@ def compare(config: Config) -> dict[str, Any]:
     metrics = [result["metrics"] for result in isolated["results"] if result.get("metrics")]
     names = metrics[0] if metrics else {}
     mean = {name: float(np.mean([each[name] for each in metrics])) for name in names}
+
+    def make_trainers() -> list[Trainer]:
+        return [Trainer.of(config, me, workers) for me in range(workers)]
+
     with torch_threads(config.runtime.fixed_threads):
-        synchronous = tuned_all_reduce(
-            lambda: [Trainer.of(config, me, workers) for me in range(workers)], config.steps
-        )
-        alone = _train_alone(
-            [Trainer.of(config, me, workers) for me in range(workers)], config.steps
-        )
+        synchronous = tuned_all_reduce(make_trainers, config.steps)
+        alone = _train_alone(make_trainers(), config.steps)
     found: dict[str, Any] = {
         "alone": {"merged": alone},
         "isolated": {"local_mean": mean, "merged": isolated["merged"]},
