@@ -202,11 +202,9 @@ class ModelSync:
         self._written = np.zeros(len(shared.copied), bool)
         """the chunks to which the script has written since they were copied to the vector"""
 
-        for number, (name, (_, x)) in enumerate(
-            zip(self.parameters, self._parameters_with_values(), strict=True)
-        ):
-            x.copy_(self._access(range(number, number + 1), READ, None))
-            check_finite(name, x)
+        self._read_into(self._vector)
+        for name, values in zip(self.parameters, self.layout.parts(self._vector), strict=True):
+            check_finite(name, torch.from_numpy(values))
         shared.changed[:] = 0
         if not every_step:
             shared.copied[:] = shared.steps
@@ -350,8 +348,7 @@ class ModelSync:
         self._use_base_for(BaseUse.RESTORED_WEIGHTS)
         with self._lock(slice(0, 0)):
             self._shared.earlier.mark_all_whole()
-        for number, values in enumerate(self.layout.parts(self._shared.base)):
-            torch.from_numpy(values).copy_(self._access(range(number, number + 1), READ, None))
+        self._read_into(self._shared.base)
         with self.changing_model():
             self._load(self._shared.base)
 
@@ -406,6 +403,10 @@ class ModelSync:
     def _copy_to_model(self) -> None:
         self._load(self._vector)
         self._shared.changed[:] = 0
+
+    def _read_into(self, vector: Vector) -> None:
+        for number, values in enumerate(self.layout.parts(vector)):
+            torch.from_numpy(values).copy_(self._access(range(number, number + 1), READ, None))
 
     def _load(self, vector: Vector) -> None:
         for parameter, values in zip(self._ordered, self.layout.parts(vector), strict=True):
@@ -613,12 +614,6 @@ class ModelSync:
     ) -> Tensor:
         tensors = [self._ordered[k].data for k in numbers]
         return access_tensors(tensors, action, values)
-
-    def _parameters_with_values(self) -> Iterator[tuple[nn.Parameter, Tensor]]:
-        """Yield each parameter with its part of the vector."""
-        parts = self.layout.parts(self._vector)
-        for parameter, x in zip(self._ordered, parts, strict=True):
-            yield parameter, torch.from_numpy(x)
 
     # what a script may not do to its model
 
