@@ -222,7 +222,7 @@ class AsyncModelSync(ModelSync):
         for bucket in self._take_due_buckets():
             rounded_off = None
             if bucket.is_corrected:
-                self._check_types(bucket)
+                self._check_types(bucket.numbers)
                 values = self._access(bucket.numbers, ADD, self._bucket_to_device(bucket))
                 if self._dtype(bucket) != self._wide:
                     rounded_off = values - values.to(self._dtype(bucket))
@@ -313,7 +313,7 @@ class AsyncModelSync(ModelSync):
         return self._copies.to_device(bucket.memory, self._ordered[bucket.numbers[0]].device)
 
     def _correct_and_send(self, bucket: Bucket, step: int) -> None:
-        self._check_types(bucket)
+        self._check_types(bucket.numbers)
         if bucket.is_corrected:
             values = self._access(bucket.numbers, ADD, self._bucket_to_device(bucket))
         else:
@@ -324,7 +324,7 @@ class AsyncModelSync(ModelSync):
         """Copy to the host the buckets that got the peers' changes after the optimizer step."""
         while self._added:
             bucket, rounded_off = self._added.popleft()
-            self._check_types(bucket)
+            self._check_types(bucket.numbers)
             values = self._access(bucket.numbers, READ, None).to(self._wide)
             if rounded_off is not None:
                 values += rounded_off
@@ -337,10 +337,6 @@ class AsyncModelSync(ModelSync):
         self._written_parameters.difference_update(bucket.numbers)
         self._shared.under_way[self._chunks(bucket)] = step
         self._sent.put((bucket, self._copies.to_host(values, bucket.memory)))
-
-    def _check_types(self, bucket: Bucket) -> None:
-        for number in bucket.numbers:
-            self._check_type(number, self._ordered[number])
 
     def _dtype(self, bucket: Bucket) -> torch.dtype:
         return self._dtypes[bucket.numbers[0]]

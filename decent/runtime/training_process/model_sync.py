@@ -42,7 +42,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from decent.errors import ModelError
 from decent.model.changes import Snapshot, view_on_cpu
@@ -458,8 +458,7 @@ class ModelSync:
         clock = time.perf_counter if self._wait_for_device() else time.thread_time
         start_s = clock()
         shared = self._shared
-        for number, parameter in enumerate(self._ordered):
-            self._check_type(number, parameter)
+        self._check_types(range(len(self._ordered)))
         copied = wanted
         if self._rounds and take_over:  # x changes too, as it keeps what is rounded off
             copied = wanted | (shared.changed != 0)
@@ -642,19 +641,20 @@ class ModelSync:
                 + CHANGE_BEFORE,
             )
 
-    def _check_type(self, number: int, parameter: nn.Parameter) -> None:
-        """Raise ModelError if the parameter has another shape or type than it had at the start."""
-        shape, dtype = self.layout.shapes[number], self._dtypes[number]
-        if not parameter.is_meta and (parameter.dtype, tuple(parameter.shape)) == (dtype, shape):
-            return
-        now = f"{str(parameter.dtype)[6:]} of shape {tuple(parameter.shape)}"
-        if parameter.is_meta:
-            now += " without values"
-        raise ModelError(
-            f"parameter {self.layout.names[number]} is now {now}; it was {str(dtype)[6:]} of shape "
-            f"{shape} when Gossip was created",
-            remedy=CHANGE_BEFORE,
-        )
+    def _check_types(self, numbers: range) -> None:
+        """Raise ModelError if one of these parameters has changed its shape or type."""
+        for number in numbers:
+            parameter = self._ordered[number]
+            shape, dtype = self.layout.shapes[number], self._dtypes[number]
+            if parameter.is_meta or parameter.dtype != dtype or parameter.shape != shape:
+                now = f"{str(parameter.dtype)[6:]} of shape {tuple(parameter.shape)}"
+                if parameter.is_meta:
+                    now += " without values"
+                raise ModelError(
+                    f"parameter {self.layout.names[number]} is now {now}; it was {str(dtype)[6:]} "
+                    f"of shape {shape} when Gossip was created",
+                    remedy=CHANGE_BEFORE,
+                )
 
     def _check_process(self) -> None:
         if os.getpid() != self._pid:
