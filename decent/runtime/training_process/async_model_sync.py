@@ -128,7 +128,6 @@ class AsyncModelSync(ModelSync):
         super().__init__(inventory, shared, lock, access, every_step)
         shared.earlier.set_storage_mode(LISTED)
         self._copies = copies
-        self._wide = getattr(torch, self.layout.dtype)
         self._buckets = [
             Bucket(numbers, span, copies.host_memory(span.stop - span.start, self._wide))
             for numbers, span in _divide_into_buckets(self._ordered)

@@ -178,10 +178,11 @@ class ModelSync:
         self.parameters = inventory.learnable
         self._ordered = list(self.parameters.values())
         self._dtypes = [each.dtype for each in self._ordered]
-        self._rounds = any(each != getattr(torch, self.layout.dtype) for each in self._dtypes)
+        self._wide = getattr(torch, self.layout.dtype)
+        self._rounds = any(each != self._wide for each in self._dtypes)
         self._starts = [0, *accumulate(self.layout.sizes)]
         """where each parameter begins in the vector"""
-        self._buffer = torch.empty(BLOCK, dtype=getattr(torch, self.layout.dtype), device="cpu")
+        self._buffer = torch.empty(BLOCK, dtype=self._wide, device="cpu")
         self._access = access or self._access_local_parameters
         self._next_s = 0.0
         """when a step may synchronise again"""
@@ -602,7 +603,7 @@ class ModelSync:
         All are 1-D and in CPU memory.
         """
         for x_, b_, v_ in zip(*(torch.split(each, BLOCK) for each in (x, b, v)), strict=True):
-            rounded = b_ if b_.dtype == v_.dtype else b_.to(v_.dtype)
+            rounded = b_.to(v_.dtype)
             self.model_changed = self.model_changed or not torch.equal(rounded, v_)
             new = torch.sub(x_, rounded, out=self._buffer[: len(x_)]).add_(v_)
             x_.copy_(new)
