@@ -251,7 +251,7 @@ class RunProgress:
     def _wait_for_first_steps(self) -> None:
         """Wait until a worker that joined earlier has reported its position in the data."""
         end_s = time.perf_counter() + PATIENCE_S
-        self._ask_communicator(wait_s=None)
+        self.ask_for_peers(wait_s=None)
         while time.perf_counter() < end_s and not self.is_over:
             reports = [each.progress for each in self.neighbours.values() if not each.dead]
             older = [each for each in reports if each and each.since < self._own.since]
@@ -290,7 +290,7 @@ class RunProgress:
             self._division.end()
         since = 0
         if self._world.rejoins or self._world.span is not None:
-            self._ask_communicator(wait_s=None)
+            self.ask_for_peers(wait_s=None)
             since = self._own.since
         division.begin(self, LeaseOwner(since, self._world.me))
         self._division = division
@@ -300,7 +300,7 @@ class RunProgress:
         share = self._world.readers.training_share()
         if share is None or not self._session.joined:
             return {}
-        self._ask_communicator(wait_s=None)
+        self.ask_for_peers(wait_s=None)
         if not self._is_shared and len(self.neighbours) < self._world.n - 1:
             return {}  # only neighbours report to each other
         own = self._own_report()
@@ -358,7 +358,7 @@ class RunProgress:
     def exchange_data_positions(self) -> None:
         """Fetch the peers' data positions from the communicator, and send it our progress."""
         if self._division is not None:
-            self._ask_communicator(wait_s=WAIT_SHARE * (self._own.step_s or self._slow_step_s))
+            self.ask_for_peers(wait_s=WAIT_SHARE * (self._own.step_s or self._slow_step_s))
         self.send_progress()
 
     def wait_for_peers(self) -> Mapping[int, Neighbour]:
@@ -366,25 +366,22 @@ class RunProgress:
         self.send_progress(at_once=True)
         self._meanwhile()
         time.sleep(PAUSE_S)
-        self._ask_communicator(wait_s=None)
+        self.ask_for_peers(wait_s=None)
         self.poll_end_of_run()
         return self.neighbours
 
     def ask_for_peers(self, wait_s: float | None) -> Mapping[int, Neighbour]:
         """Return the peers' latest progress, waiting at most `wait_s` for the communicator."""
-        self._ask_communicator(wait_s)
-        return self.neighbours
-
-    def _ask_communicator(self, wait_s: float | None) -> None:
         answer = self._session.neighbours(wait_s)
         if answer is None:
-            return
+            return self.neighbours
         own, self.neighbours = answer
         self._own = m.Progress(
             self._own_report(), own.steps, own.step_s or self._slow_step_s, own.since
         )
         if self._division is not None:
             self._division.update(self._own, self.neighbours)
+        return self.neighbours
 
     # checkpoints
 
