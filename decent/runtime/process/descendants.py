@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import socket
 import threading
-from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, partial
 from multiprocessing import sharedctypes, spawn
@@ -20,6 +19,7 @@ from decent.runtime import world
 from decent.runtime.process import attaching, reports
 from decent.runtime.shared.assignment import WorkerAssignment
 from decent.runtime.shared.processes import StopSignalHandler
+from decent.runtime.training_process.storable import PickledCall
 from decent.runtime.world import Phase, World
 from decent.system import children
 from decent.system.channel import Channel
@@ -39,23 +39,13 @@ def pass_world_to_children(here: World, assignment: WorkerAssignment, pipe: Conn
             return prepare(name)
         return {
             **prepare(name),
-            "decent": _CallOnUnpickle(_init_spawned_child, assignment, connection(), shared),
+            "decent": PickledCall(_init_spawned_child, assignment, connection(), shared),
         }
 
     spawn.get_preparation_data = prepare_with_world
     children.after_fork(partial(_init_forked_child, pipe))
     here.stop.pass_on = partial(_pass_signal_on, shared)
     return replace(here, before_gossip=partial(_become_trainer, shared))
-
-
-class _CallOnUnpickle:
-    """Calls a function in the process that unpickles it."""
-
-    def __init__(self, function: Callable[..., None], *arguments: Any) -> None:
-        self._call = function, arguments
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return self._call
 
 
 def _init_spawned_child(

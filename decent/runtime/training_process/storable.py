@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -24,13 +25,13 @@ FACTORIES = (int, float, str, bool, list, dict, set, tuple)
 """the default factories that a defaultdict may have"""
 
 
-class _PickledCall:
-    """A value that pickle writes as a call of `kind` with these arguments."""
+class PickledCall:
+    """A value that pickle writes as a call of `function`, which is made when it is unpickled."""
 
-    def __init__(self, kind: type, *arguments: Any) -> None:
-        self._call = kind, arguments
+    def __init__(self, function: Callable[..., object], *arguments: Any) -> None:
+        self._call = function, arguments
 
-    def __reduce__(self) -> tuple[type, tuple[Any, ...]]:
+    def __reduce__(self) -> tuple[Any, ...]:
         return self._call
 
 
@@ -50,7 +51,7 @@ def copy_for_checkpoint(value: Any, name: str) -> Any:
     if kind in (list, tuple, set, frozenset, deque):
         items = [copy_for_checkpoint(each, name) for each in value]
         if kind is deque:
-            return _PickledCall(deque, items, value.maxlen)
+            return PickledCall(deque, items, value.maxlen)
         return kind(items)
     if kind in (dict, Counter, OrderedDict, defaultdict):
         return _storable_dict(value, name)
@@ -79,7 +80,7 @@ def _storable_dict(value: Any, name: str) -> Any:
             remedy="return dict(value) in state_dict, and make it a defaultdict again in "
             "load_state_dict",
         )
-    return _PickledCall(defaultdict, value.default_factory, pairs)
+    return PickledCall(defaultdict, value.default_factory, pairs)
 
 
 def random_states() -> dict[str, Any]:
