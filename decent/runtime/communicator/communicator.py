@@ -101,8 +101,7 @@ class Communicator:
         self._ready = False
         self._leaving = False  # whether to send `Left` when the last exchanges are complete
         self._own_model = OwnModel.NOT_NEEDED
-        self._named = set[str]()  # workers that the log has named as left out
-        self._advised = set[str]()  # topics
+        self._logged = set[str]()  # the topics of `_log_once`
         self._suits_factors = Tensors(spec.settings.shapes).are_mostly_wide
         self._close_at_s = math.inf
         self._publish_at_s = -math.inf
@@ -385,23 +384,25 @@ class Communicator:
 
     def _log_excluded_workers(self) -> None:
         """Log, once for each worker, that its updates are left out of the average as outliers."""
-        for worker in sorted(self.worker.context.stats.left_out.keys() - self._named):
-            self._named.add(worker)
-            say(
-                f"worker {self.spec.me}: worker {worker} changes the model far more than the "
-                "others, so its changes are left out. Check its learning rate and its data"
+        for worker in sorted(self.worker.context.stats.left_out):
+            self._log_once(
+                f"outlier {worker}",
+                f"worker {worker} changes the model far more than the others, so its changes are "
+                "left out. Check its learning rate and its data",
             )
 
     def _log_advice(self) -> None:
         """Log once that the correction of drift is missing, or that gossip would do better."""
         stats = self.worker.context.stats
-        advice = {"drift": describe_drift(vars(stats))} if stats.means >= ROUNDS_TO_ADVISE else {}
+        if stats.means >= ROUNDS_TO_ADVISE:
+            self._log_once("drift", describe_drift(vars(stats)))
         if self._suits_factors and stats.means >= LEAST_ROUNDS:
-            advice["links"] = advise_gossip(stats.link_bits)
-        for topic, text in advice.items():
-            if text and topic not in self._advised:
-                self._advised.add(topic)
-                say(f"worker {self.spec.me}: {text}")
+            self._log_once("links", advise_gossip(stats.link_bits))
+
+    def _log_once(self, topic: str, text: str) -> None:
+        if text and topic not in self._logged:
+            self._logged.add(topic)
+            say(f"worker {self.spec.me}: {text}")
 
     def _deliver_mean(
         self, round: int, result: np.ndarray[Any, Any], reduction: TreeAllReduce
