@@ -9,12 +9,10 @@ change the model, and when the last one of a local step has done so.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
-from torch import nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import (
     register_optimizer_step_post_hook,
@@ -124,7 +122,7 @@ class OptimizerHooks:
         self._running.pop(optimizer, None)  # still there if its last step has raised
         if any(each.requires_grad for each in self._frozen):
             self._model_sync.check()
-        updated = {id(each) for each in _parameters(optimizer)} & self._learnable
+        updated = self._updated_by(optimizer)
         if not updated:
             self._other_optimizer = type(optimizer).__name__
         if updated.difference(*self._running.values()):
@@ -144,6 +142,11 @@ class OptimizerHooks:
         if not any(self._running.values()):
             self._after_change(self._stepped.issuperset(self._optimizers))
 
+    def _updated_by(self, optimizer: Optimizer) -> set[int]:
+        """Return the ids of the model's learnable parameters that `optimizer` updates."""
+        ids = {id(each) for group in optimizer.param_groups for each in group["params"]}
+        return ids & self._learnable
+
     def _add_residual(self, updated: set[int], scale: float) -> None:
         """Add the method's gradient correction, times `scale`, for the parameter ids `updated`."""
         parameters = []
@@ -160,7 +163,7 @@ class OptimizerHooks:
         """Raise ModelError for an optimizer of another model; warn of parameters without one."""
         updated = set[int]()
         for optimizer in self._optimizers:
-            own = {id(each) for each in _parameters(optimizer)} & self._learnable
+            own = self._updated_by(optimizer)
             if not own:
                 raise ModelError(
                     f"{type(optimizer).__name__} updates none of the model's learnable parameters",
@@ -188,7 +191,3 @@ def _gradient_scale(optimizer: Optimizer) -> float:
     """
     scale = getattr(optimizer, "grad_scale", None)
     return 1.0 if scale is None else float(scale)
-
-
-def _parameters(optimizer: Optimizer) -> Iterator[nn.Parameter]:
-    return (each for group in optimizer.param_groups for each in group["params"])
