@@ -13,6 +13,7 @@ from __future__ import annotations
 import gc
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -151,10 +152,8 @@ class Schedulers:
         found = [SchedulerStepCounts()]
         for worker in [] if self._files is None else self._files.existing_workers():
             if worker.me != self._me and worker.schedulers.exists():
-                try:
-                    found.append(msgspec.convert(read_json(worker.schedulers), SchedulerStepCounts))
-                except (DamagedFile, msgspec.ValidationError):
-                    continue
+                with suppress(DamagedFile):
+                    found.append(read_json(worker.schedulers, SchedulerStepCounts))
         return max(found, key=lambda each: each.steps)
 
 
