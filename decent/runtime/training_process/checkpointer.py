@@ -104,8 +104,8 @@ class Checkpointer:
     def __init__(
         self, world: World, workers: int, inventory: ParameterInventory, optimizers: list[Optimizer]
     ) -> None:
+        self._world = world
         self._model = inventory.model
-        self._readers = world.readers
         self._optimizers = optimizers
         self._objects: dict[str, Stateful] = {}
         self._progress: Callable[[], dict[str, Any]] = dict
@@ -113,15 +113,12 @@ class Checkpointer:
         self._every_s = world.config.runtime.checkpoint_s or math.inf
         self._taken_s = 0.0
         """when the latest checkpoint was taken, or training began"""
-        self._rejoins = world.rejoins
         self._writer = BackgroundWriter()
         self._pauses_s: list[float] = []
         self._span = world.span or CheckpointSpan(0, 0)
         self._owner = _owner(world, inventory, optimizers)
         self._frozen = inventory.stored_once
         self._frozen_digests: dict[str, str] = {}
-        self._can_resume = world.phase == 1
-        """whether checkpoints are taken: only the first training of a script can be resumed"""
         self._session: Session | None = None
         """None before training begins, and while a checkpoint is taken"""
 
@@ -220,10 +217,10 @@ class Checkpointer:
         self._progress = progress
         if self.found:
             restore_random_states(self.found["random"])
-        elif self._files and self._rejoins:  # only now that a newer model has arrived
+        elif self._files and self._world.rejoins:  # only now that a newer model has arrived
             self._files.discard(0)
         self._taken_s = time.perf_counter()
-        if self._files and self._can_resume:
+        if self._files and self._world.phase == 1:  # only the first training can be resumed
             self._session = session
 
     def check(self, steps: int) -> None:
@@ -302,7 +299,7 @@ class Checkpointer:
             "whose": self._owner,
             "written": self.journal.length(),
             "measured": dict(self.measured),
-            "read": self._readers.positions(),
+            "read": self._world.readers.positions(),
             "progress": self._progress(),
         }
 
