@@ -104,9 +104,7 @@ class Checkpoints:
                 CheckpointSpan(*each)
                 for each in read_stored(self.listing_path, "checkpoints")["spans"]
             ]
-        found = {_checkpoint_of_file(path.name) for path in self.worker_folder.glob("*-*.*")} - {
-            None
-        }
+        found = {_checkpoint_of_file(path.name) for path in self.worker_folder.glob("*-*.*")}
         return sorted(
             span
             for span in found

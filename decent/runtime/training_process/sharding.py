@@ -352,5 +352,5 @@ def _check_size(samples: int, world: World) -> None:
     if samples < world.n:
         raise TaskError(
             f"{samples} samples are not enough for {world.n} workers",
-            remedy=f"use at most {max(samples, 1)} workers, or give all samples to each worker",
+            remedy=f"use at most {samples} workers, or give all samples to each worker",
         )
