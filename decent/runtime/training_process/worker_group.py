@@ -124,10 +124,9 @@ class WorkerGroup(SingleProcess):
 
     def release_other_ranks(self) -> None:
         self._write_back()
-        self._send_command(
-            CONTINUE, round(self.lr_factor * FACTOR_UNITS), self.target, self.is_over
-        )
-        self.lr_factor = round(self.lr_factor * FACTOR_UNITS) / FACTOR_UNITS
+        units = round(self.lr_factor * FACTOR_UNITS)
+        self._send_command(CONTINUE, units, self.target, self.is_over)
+        self.lr_factor = units / FACTOR_UNITS
 
     def gather(self, parameter: nn.Parameter) -> Tensor:
         """Return a parameter that can be read and written as a whole.

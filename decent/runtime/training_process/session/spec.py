@@ -69,17 +69,15 @@ def communicator_spec(
     )
     wait = 0.0 if runtime.record or world.ranks > 1 else method.config.wait
     limits = replace(settings.limits, wait=wait, keeps_ratio=method.config.keeps_ratio)
-    settings = replace(settings, limits=limits)
     if world.is_attached and not has_spare_cores(world, trains_on_cpu):
         least = LEAST_EFFORT * torch.get_num_threads() if trains_on_cpu else SPARING
-        limits = replace(settings.limits, effort=SPARING, least_effort=least)
-        settings = replace(settings, limits=limits)
+        limits = replace(limits, effort=SPARING, least_effort=least)
     return CommunicatorSpec(
         me=world.me,
         topology=topology,
         dynamics=method.dynamics,
         schedule=method.schedule,
-        settings=settings,
+        settings=replace(settings, limits=limits),
         values=layout.numel,
         dtype=layout.dtype,
         phase=world.phase,
