@@ -246,7 +246,7 @@ class Relay:
                 await self._hold_until_peer_connects(connection, name)
             else:
                 await self._connect_workers(connection, name)
-        except (OSError, TimeoutError):
+        except OSError:
             connection.close()
 
     async def _authenticate(self, connection: socket.socket, host: str) -> tuple[str, str]:
@@ -317,6 +317,6 @@ class Relay:
                 await send_line(connection, "go")
                 if await read_line(connection, ANSWER_S) == "go":
                     return connection
-            except (OSError, TimeoutError):
+            except OSError:
                 pass
             connection.close()

@@ -95,9 +95,8 @@ class Tunnels:
 
     async def _connect_to_peer(self, connection: socket.socket, name: str) -> None:
         try:
-            through = await self._request_from_relay("to", name)
-            await _wait_for_relay_go_ahead(through, MEET_S)
-        except (OSError, TimeoutError):
+            through = await self._request_from_relay("to", name, MEET_S)
+        except OSError:
             connection.close()  # ZeroMQ tries again
             return
         await join(connection, through)
@@ -106,9 +105,8 @@ class Tunnels:
         """Wait at the relay until a peer wants to connect, again and again."""
         while True:
             try:
-                connection = await self._request_from_relay("wait", name)
-                await _wait_for_relay_go_ahead(connection, None)
-            except (OSError, TimeoutError):
+                connection = await self._request_from_relay("wait", name, None)
+            except OSError:
                 await asyncio.sleep(RETRY_S)
                 continue
             self._thread.begin(self._accept_peer(connection))
@@ -118,17 +116,19 @@ class Tunnels:
         try:
             await send_line(connection, "go")
             own = await _connect(*self._listening)
-        except (OSError, TimeoutError):
+        except OSError:
             connection.close()
             return
         self.has_accepted = True
         await join(connection, own)
 
-    async def _request_from_relay(self, request: Literal["wait", "to"], name: str) -> socket.socket:
-        """Return a connection to the relay that has sent a request."""
+    async def _request_from_relay(
+        self, request: Literal["wait", "to"], name: str, within_s: float | None
+    ) -> socket.socket:
+        """Send the relay a request, and return the connection once the relay has answered `go`."""
         try:
             connection = await _connect(*self.relay)
-        except (OSError, TimeoutError):
+        except OSError:
             self.gone_s = self.gone_s or time.perf_counter()
             raise
         try:
@@ -138,21 +138,13 @@ class Tunnels:
             await send_line(
                 connection, f"{request} {name} {sign_request(self._token, nonce, request, name)}"
             )
+            self.gone_s = 0.0
+            if await read_line(connection, within_s) != "go":
+                raise ConnectionError("unexpected answer of the relay")
         except BaseException:
             connection.close()
             raise
-        self.gone_s = 0.0
         return connection
-
-
-async def _wait_for_relay_go_ahead(connection: socket.socket, within_s: float | None) -> None:
-    """Wait for the relay's `go`. Closes the connection and raises an error if it does not come."""
-    try:
-        if await read_line(connection, within_s) != "go":
-            raise ConnectionError("unexpected answer of the relay")
-    except BaseException:
-        connection.close()
-        raise
 
 
 async def _connect(host: str, port: int) -> socket.socket:
