@@ -12,8 +12,8 @@ import os
 import secrets
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -89,8 +89,9 @@ def launch(
         max_concurrency=2,
     )
     token = secrets.token_urlsafe(24)
-    with _rendezvous_server(ray.util.get_node_ip_address(), token) as address:
-        own = ["-n", str(workers), "--rendezvous", address, "--attached", "ray"]
+    host = ray.util.get_node_ip_address()
+    with closing(RendezvousServer(host, 0, token)) as server:
+        own = ["-n", str(workers), "--rendezvous", f"{host}:{server.port}", "--attached", "ray"]
         given = os.getcwd(), token, [*own, *arguments]
         actors = [actor_type.remote(worker) for worker in range(workers)]
         runs = [actor.run.remote(*given) for actor in actors]
@@ -122,16 +123,6 @@ def _describe_wait(ray: Any, actors: Sequence[Any]) -> str:
         f"waiting for Ray to find room for {name_workers(sorted(map(calls.index, unanswered)))}. "
         "`ray status` shows what is free. Add a node, or press Ctrl-C twice and use fewer workers"
     )
-
-
-@contextmanager
-def _rendezvous_server(host: str, token: str) -> Iterator[str]:
-    """Run a rendezvous server that others reach at `host`; yield its address."""
-    server = RendezvousServer(host, 0, token)
-    try:
-        yield f"{host}:{server.port}"
-    finally:
-        server.close()
 
 
 def _wait_for_workers(

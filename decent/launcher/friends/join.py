@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
 
@@ -76,10 +76,8 @@ def find_run(
     another version of decent.
     """
     search = _RunSearch(code, network, known)
-    try:
+    with closing(search.servers):
         return search.run(tell)
-    finally:
-        search.servers.close()
 
 
 class _RunSearch:
