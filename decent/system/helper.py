@@ -12,6 +12,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import ExitStack, closing
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -89,14 +90,11 @@ def _receive_and_run(main: Main, connection: socket.socket) -> None:
 def _open_and_run(main: str, name: str, locked: Path | None, channel: Connection) -> None:
     signals.ignore()
     shared = memory.open_by_name(name)
-    lock = None if locked is None else PathLock(locked)
-    if lock is not None:
-        lock.acquire(wait=True)
-    try:
+    with ExitStack() as stack:
+        if locked is not None:
+            lock = stack.enter_context(closing(PathLock(locked)))
+            lock.acquire(wait=True)
         pkgutil.resolve_name(main)(channel, shared)
-    finally:
-        if lock is not None:
-            lock.close()
 
 
 if __name__ == "__main__":

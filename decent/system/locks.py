@@ -7,7 +7,7 @@ import os
 import sys
 import tempfile
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 from decent.system import FAST_PATHS
@@ -102,11 +102,8 @@ class FamilyLock:
     def _has_helper_ended(self) -> bool:
         if FAST_PATHS:
             return True
-        lock = PathLock(self.helper_path)
-        try:
+        with closing(PathLock(self.helper_path)) as lock:
             return lock.acquire(wait=False)
-        finally:
-            lock.close()
 
 
 def _close_in_forks(descriptor: int) -> None:
