@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
@@ -16,6 +17,7 @@ from decent.transport.versions import Version
 
 TERMS = WorkerFolder(Path(), 0).terms.name
 Files = dict[int, dict[str, str]]
+Terms = TypeVar("Terms")
 
 
 class Sender(msgspec.Struct):
@@ -57,8 +59,13 @@ def read_common_header(text: str) -> CommonHeader | None:
 
 def versions_in_message(heading: CommonHeader) -> dict[int, VersionHeader]:
     """Return the version information in the files of a message, by worker."""
+    return read_terms(heading.files, VersionHeader)
+
+
+def read_terms(files: Files | None, kind: type[Terms]) -> dict[int, Terms]:
+    """Decode each worker's terms in a message's `files` as `kind`, and skip invalid ones."""
     found = {}
-    for worker, files in (heading.files or {}).items():
+    for worker, texts in (files or {}).items():
         with suppress(KeyError, msgspec.DecodeError):
-            found[worker] = msgspec.json.decode(files[TERMS], type=VersionHeader)
+            found[worker] = msgspec.json.decode(texts[TERMS], type=kind)
     return found

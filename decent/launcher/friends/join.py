@@ -9,8 +9,6 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
 
-import msgspec
-
 from decent.errors import RuntimeFault
 from decent.files.machines import MembershipRecord
 from decent.files.text_files import make_printable
@@ -21,7 +19,7 @@ from decent.launcher.friends.invitation import InvitationCode, OfferedRun
 from decent.launcher.friends.nearby import announced_servers
 from decent.launcher.machine import succession
 from decent.launcher.machine.roster import Roster
-from decent.launcher.other_versions import TERMS
+from decent.launcher.other_versions import read_terms
 from decent.launcher.servers import (
     MachineMessage,
     Place,
@@ -107,11 +105,9 @@ class _RunSearch:
                 self._roster.record_status(
                     member, is_new and member is message.sender, time.perf_counter()
                 )
-        for files in (message.files or {}).values():
-            with suppress(KeyError, msgspec.DecodeError):
-                terms = msgspec.json.decode(files[TERMS], type=LaunchSettings)
-                known = self._terms if terms.protocol == PROTOCOL else self._other_terms
-                known[message.sender.id] = terms
+        for terms in read_terms(message.files, LaunchSettings).values():
+            known = self._terms if terms.protocol == PROTOCOL else self._other_terms
+            known[message.sender.id] = terms
 
     def run(self, tell: Callable[[str], None]) -> FoundRun:
         began_s = time.perf_counter()

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from pathlib import Path
 from secrets import token_hex
-
-import msgspec
 
 from decent.config import Config, RuntimeTable
 from decent.errors import ConfigError, RuntimeFault
 from decent.files.machines import ACTIVE, MembershipRecord
 from decent.launcher.agreement import LaunchSettings
 from decent.launcher.mirror import machine_and_folder_id
-from decent.launcher.other_versions import TERMS
+from decent.launcher.other_versions import read_terms
 from decent.launcher.rendezvous import RendezvousAddress, is_own_address, wrong_token_error
 from decent.launcher.servers import (
     SYNC_S,
@@ -130,10 +128,8 @@ class _Visit:
         for each in (*message.absent, message.sender):
             if each.version >= self.machines.get(each.id, each).version:
                 self.machines[each.id] = each
-        for files in (message.files or {}).values():
-            with suppress(KeyError, msgspec.DecodeError):
-                terms = msgspec.json.decode(files[TERMS], type=LaunchSettings)
-                self._terms[message.sender.id] = terms
+        for terms in read_terms(message.files, LaunchSettings).values():
+            self._terms[message.sender.id] = terms
 
     def _settings_of_run(self) -> LaunchSettings | None:
         """Return the run's settings; None if it has not begun, or all its machines gave it up."""
