@@ -271,8 +271,9 @@ class SettingsMatchCheck:
         first = self._reference_worker()
         if first is None:
             return
-        theirs = self._read_terms(first)
-        if theirs is None:
+        try:
+            theirs: LaunchSettings = read_json(self._files.worker(first).terms, LaunchSettings)
+        except (OSError, DamagedFile):
             return
         whose = f"the machine of worker {first}"
         self._terms.check(theirs, whose, may_be_edited=self._is_invited)
@@ -327,10 +328,3 @@ class SettingsMatchCheck:
     def _has_begun_training(self, worker: int) -> bool:
         path = self._files.worker(worker).ready
         return path.exists() and bool(read_json(path)["began"])
-
-    def _read_terms(self, worker: int) -> LaunchSettings | None:
-        """Return the settings that `worker`'s machine published; None if missing or invalid."""
-        try:
-            return msgspec.convert(read_json(self._files.worker(worker).terms), LaunchSettings)
-        except (OSError, DamagedFile, msgspec.ValidationError):
-            return None
