@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import secrets
 import socket
-import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -46,6 +45,7 @@ from decent.launcher.resume import RunRecord, read_run_file, with_checkpoints
 from decent.launcher.worker_process import STARTING
 from decent.runtime.shared.checkpoint_files import Checkpoints
 from decent.runtime.shared.endpoints import Endpoint, Endpoints
+from decent.system import terminal
 
 POLL_S = 0.1
 CHECKPOINT_S = 60.0
@@ -95,7 +95,7 @@ def read_models(config: Config, out: Path, workers: Sequence[int]) -> StoredChec
     damaged: list[str] = []
     stored = stored_models.read_stored(out, run, workers, _group_size(config), damaged)
     for damage in damaged:
-        _print_notice(f"warning: {damage}. It is not used")
+        terminal.print_notice(f"warning: {damage}. It is not used")
     return stored
 
 
@@ -230,7 +230,7 @@ class MachineDriver(supervisor.StartStopControl):
     def _execute_action(self, action: Action) -> None:
         match action:
             case PrintNotice(text):
-                _print_notice(text)
+                terminal.print_notice(text)
             case ClaimWorkers(workers):
                 is_granted = self._mirror.servers.claim_workers(workers)
                 with self._mirror.lock:
@@ -246,7 +246,7 @@ class MachineDriver(supervisor.StartStopControl):
                     self._out, self._own.workers, self._stored, group_size
                 )
                 if copy is not None:
-                    _print_notice(f"the model that this machine had is kept in {copy}")
+                    terminal.print_notice(f"the model that this machine had is kept in {copy}")
             case FinishTraining():
                 self._files.worker(self._own.workers[0]).finish.touch()
 
@@ -316,7 +316,3 @@ def _endpoint_epochs(endpoints: Sequence[str]) -> list[int]:
         with suppress(msgspec.DecodeError):
             epochs.append(msgspec.json.decode(text, type=Endpoint).epoch)
     return epochs
-
-
-def _print_notice(text: str) -> None:
-    print(f"decent: {text}", file=sys.stderr, flush=True)

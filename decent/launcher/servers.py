@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import hashlib
 import socket
-import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Sequence
@@ -33,6 +32,7 @@ from decent.launcher.other_versions import (
     read_common_header,
     versions_in_message,
 )
+from decent.system import terminal
 from decent.transport.rendezvous_server import (
     ANSWER_S,
     STATUS,
@@ -476,7 +476,7 @@ class RendezvousConnections:
         if is_new:
             text = f"a machine with {version} cannot train with this one, which has {OWN}"
             remedy = "Install the same version on all machines"
-            print(f"decent: warning: {text}. {remedy}", file=sys.stderr, flush=True)
+            terminal.print_notice(f"warning: {text}. {remedy}")
 
     def _encrypt(self, text: str) -> str:
         return seal(text, self._name, self._token)

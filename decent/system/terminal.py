@@ -1,4 +1,4 @@
-"""Reads what the user types while a command runs, without ever waiting for it."""
+"""Prints notices while a command runs, and reads what the user types without waiting for it."""
 
 from __future__ import annotations
 
@@ -6,6 +6,11 @@ import os
 import select
 import sys
 from contextlib import suppress
+
+
+def print_notice(text: str) -> None:
+    """Print a line of decent's own on the standard error."""
+    print(f"decent: {text}", file=sys.stderr, flush=True)
 
 
 def has_keyboard() -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -77,10 +76,10 @@ class JoinRequestHandler:
             is_yes = answer == number or (answer in ("y", "yes") and len(waiting) == 1)
             if is_yes or self._join_request_path(number).with_suffix(ACCEPTED).exists():
                 newcomer.answer(str(code))
-                _print_notice(f"{newcomer.name} is let in")
+                terminal.print_notice(f"{newcomer.name} is let in")
             elif answer in ("n", "no"):
                 newcomer.answer("")
-                _print_notice(f"{newcomer.name} is turned away")
+                terminal.print_notice(f"{newcomer.name} is turned away")
 
     def _show_join_request(self, newcomer: JoinRequest) -> None:
         number = newcomer.number
@@ -94,7 +93,7 @@ class JoinRequestHandler:
         if terminal.has_keyboard() and not is_in_notebook():
             word = "y" if len(self._shown) == 1 else "the number"
             how = f"type {word} and Enter (n: no), or {how}"
-        _print_notice(
+        terminal.print_notice(
             f"{newcomer.name} at {newcomer.host} asks to join, and would get the source files and "
             f"the model. If its screen shows {number} and you agree, {how}"
         )
@@ -122,7 +121,3 @@ def waiting_newcomers(out: Path) -> dict[str, str]:
 def accept_join_request(out: Path, number: str) -> None:
     """Accept the join request with the confirmation code `number`, for the run in `out`."""
     (RunFolder(out).newcomers / number).with_suffix(ACCEPTED).touch()
-
-
-def _print_notice(text: str) -> None:
-    print(f"decent: {text}", file=sys.stderr, flush=True)

@@ -7,7 +7,6 @@ loads. So the offer is complete only when the script has started here.
 from __future__ import annotations
 
 import json
-import sys
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -24,7 +23,7 @@ from decent.launcher.friends.requirements import data_name
 from decent.launcher.friends.upload import DataFileServer
 from decent.launcher.servers import Place
 from decent.runtime.shared.project import package_of_file, source_file_of
-from decent.system import shell
+from decent.system import shell, terminal
 
 OBSERVE_S = 40.0
 """how long the offer waits for a script that starts slowly. It has read its settings by then"""
@@ -121,11 +120,9 @@ class OfferedRunBuilder:
                 and not self.data.path_at_receiver(file)
             ):
                 self._named.add(name)
-                print(
-                    f"decent: warning: the script has read {name}, which others do not receive. If "
-                    f"they need it, repeat the command with {shell.quote('--send', name)}",
-                    file=sys.stderr,
-                    flush=True,
+                terminal.print_notice(
+                    f"warning: the script has read {name}, which others do not receive. If "
+                    f"they need it, repeat the command with {shell.quote('--send', name)}"
                 )
 
 
