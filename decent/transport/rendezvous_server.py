@@ -370,11 +370,9 @@ class RendezvousClient:
 
 def _new_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> zmq.Socket[bytes]:
     created = context.socket(kind)
-    for option, value in (
-        (zmq.IPV6, 1),
-        (zmq.MAXMSGSIZE, 256 * MAX_TEXT_BYTES),
-        *tcp.KEEP_ALIVE,
-    ):
+    created.setsockopt(zmq.IPV6, 1)
+    created.setsockopt(zmq.MAXMSGSIZE, 256 * MAX_TEXT_BYTES)
+    for option, value in tcp.KEEP_ALIVE:
         created.setsockopt(option, value)
     return created
 

@@ -46,12 +46,9 @@ class Connection:
 
     def __init__(self, address: str, key: str | None, keys: Keys | None, frame_bytes: int) -> None:
         self._dealer = new_socket(Context.instance(), zmq.DEALER, frame_bytes + OVERHEAD)
-        for option, value in (
-            (zmq.IMMEDIATE, 1),
-            (zmq.HEARTBEAT_IVL, PING_MS),
-            (zmq.HEARTBEAT_TIMEOUT, SILENT_MS),
-        ):
-            self._dealer.setsockopt(option, value)
+        self._dealer.setsockopt(zmq.IMMEDIATE, 1)
+        self._dealer.setsockopt(zmq.HEARTBEAT_IVL, PING_MS)
+        self._dealer.setsockopt(zmq.HEARTBEAT_TIMEOUT, SILENT_MS)
         self._own_key: str | None = None
         if key is not None:
             assert keys is not None

@@ -270,15 +270,13 @@ def new_socket(context: zmq.Context[Socket], kind: int, frame_bytes: int) -> Soc
     """Return a socket that limits frames to `frame_bytes`, has short queues, and reconnects with a
     backoff from 0.1 to 2 s."""
     socket = context.socket(kind)
-    for option, value in (
-        (zmq.SNDHWM, HIGH_WATER),
-        (zmq.RCVHWM, HIGH_WATER),
-        (zmq.MAXMSGSIZE, frame_bytes),
-        (zmq.RECONNECT_IVL, 100),
-        (zmq.RECONNECT_IVL_MAX, 2000),
-        *tcp.KEEP_ALIVE,
-        (zmq.IPV6, 1),
-    ):
+    socket.setsockopt(zmq.SNDHWM, HIGH_WATER)
+    socket.setsockopt(zmq.RCVHWM, HIGH_WATER)
+    socket.setsockopt(zmq.MAXMSGSIZE, frame_bytes)
+    socket.setsockopt(zmq.RECONNECT_IVL, 100)
+    socket.setsockopt(zmq.RECONNECT_IVL_MAX, 2000)
+    socket.setsockopt(zmq.IPV6, 1)
+    for option, value in tcp.KEEP_ALIVE:
         socket.setsockopt(option, value)
     return socket
 
