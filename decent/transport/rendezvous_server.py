@@ -347,21 +347,18 @@ class RendezvousClient:
     def ask(self, request: Request) -> Response | None:
         """Return the server's response, or None if it does not answer."""
         with self._lock:
-            return self._ask(request)
-
-    def _ask(self, request: Request) -> Response | None:
-        request = msgspec.structs.replace(request, version=OWN).signed(self._token)
-        try:
-            self._socket.send(msgspec.msgpack.encode(request))
-            return msgspec.msgpack.decode(self._socket.recv(), type=Response)
-        except (zmq.Again, ValueError):  # no server, or one of another kind
-            pass
-        with suppress(OSError):
-            address = _zeromq_address(self._host, self._port)
-            if address != self._address:
-                self._socket.disconnect(self._address)
-                self._socket.connect(address)
-                self._address = address
+            request = msgspec.structs.replace(request, version=OWN).signed(self._token)
+            try:
+                self._socket.send(msgspec.msgpack.encode(request))
+                return msgspec.msgpack.decode(self._socket.recv(), type=Response)
+            except (zmq.Again, ValueError):  # no server, or one of another kind
+                pass
+            with suppress(OSError):
+                address = _zeromq_address(self._host, self._port)
+                if address != self._address:
+                    self._socket.disconnect(self._address)
+                    self._socket.connect(address)
+                    self._address = address
         return None
 
     def close(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from ipaddress import IPv4Address
 from typing import Any, Protocol
@@ -175,7 +175,7 @@ class UpnpRouter:
         from async_upnp_client.client_factory import UpnpFactory
         from async_upnp_client.exceptions import UpnpActionError
 
-        location = await self._search(GATEWAYS)  # after a restart, it may serve at another port
+        location = await self._search()  # after a restart, it may serve at another port
         factory = UpnpFactory(AiohttpRequester(REQUEST_S), non_strict=True)
         device = await factory.async_create_device(location)
         for service in device.all_services:
@@ -187,8 +187,8 @@ class UpnpRouter:
                         return service, str(address)
         raise ForwardingDeclined(NO_ADDRESS)
 
-    async def _search(self, kinds: Sequence[str]) -> str:
-        """Return the URL of the router's description, if it is a device of one of these kinds."""
+    async def _search(self) -> str:
+        """Return the URL of the router's description, if it is one of the `GATEWAYS`."""
         from async_upnp_client.search import SsdpSearchListener
 
         locations: asyncio.Queue[str] = asyncio.Queue()
@@ -199,7 +199,7 @@ class UpnpRouter:
                 locations.put_nowait(location)
 
         with ExitStack() as stack:
-            for kind in kinds:
+            for kind in GATEWAYS:
                 listener = SsdpSearchListener(
                     callback=on_answer, source=(self._own, 0), timeout=DELAY_S, search_target=kind
                 )
