@@ -179,7 +179,7 @@ class DataDownload:
         while self._left:
             batch = [
                 (index, file, self._file_to_resume_from(file))
-                for index, file in self._next_batch_of_files()
+                for index, file in islice(self._left, BATCH)
             ]
             session.ask([FileRequest(k, *arrivals.known_part(had, f.size)) for k, f, had in batch])
             for _, file, beginning in batch:
@@ -191,9 +191,6 @@ class DataDownload:
     @property
     def _max_listing_bytes(self) -> int:
         return max(1 << 28, LISTED_BYTES * sum(each.files for each in self._shipments))
-
-    def _next_batch_of_files(self) -> Iterator[tuple[int, DataFile]]:
-        return islice(self._left or (), BATCH)
 
     def _incomplete_path(self, file: DataFile) -> Path:
         return self._incomplete / hashlib.sha256(file.name.encode()).hexdigest()[:32]
