@@ -88,9 +88,7 @@ def unfinished_runs(config: Config) -> Iterator[tuple[Path, list[str]]]:
         with suppress(OSError, InputError):
             if not is_inviter(folder) or _has_run_ended(folder):
                 continue
-            if not RunFolder(folder).identity.is_file():
-                continue  # it was interrupted before it began
-            read_unfinished_run(folder)
+            read_unfinished_run(folder)  # also raises if it was interrupted before it began
             changes = config_changes(folder, with_stored_graph(folder, config))
             if not any(each.startswith(WHAT_TRAINS) for each in changes):
                 yield folder, changes
