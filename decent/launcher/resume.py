@@ -469,15 +469,10 @@ def with_checkpoints(
 
 def _describe_missing_checkpoints(workers: list[int]) -> str:
     """Return a sentence about workers that have no usable checkpoint."""
+    consistent = "consistent with the other workers' checkpoints"
     if len(workers) == 1:
-        return (
-            f"worker {workers[0]} has no checkpoint that is consistent with the other workers' "
-            "checkpoints"
-        )
-    return (
-        f"workers {', '.join(map(str, workers))} have no checkpoints that are consistent with the "
-        "other workers' checkpoints"
-    )
+        return f"worker {workers[0]} has no checkpoint that is {consistent}"
+    return f"workers {', '.join(map(str, workers))} have no checkpoints that are {consistent}"
 
 
 def _with_missing_fields(run: RunRecord, out: Path, config: Config) -> RunRecord:
