@@ -304,11 +304,6 @@ class TreeAllReduce:
         """True if this worker has the result of an earlier tree, or is fetching it."""
         return self._from_earlier_tree or self._source is not None
 
-    @property
-    def _expected_result(self) -> tuple[tuple[int, ...], bool]:
-        """Identifies the awaited result: (excluded workers, whether a peer already holds it)."""
-        return self._result_dead, self._source is not None
-
     def _place_in_tree(self, chunk: int) -> TreePosition:
         """Return this worker's place in the tree that `chunk` uses."""
         return self._places[self._tree_of_chunk(chunk)]
@@ -558,18 +553,14 @@ class TreeAllReduce:
         elif message.src in self._allowed_senders(message) and self._handle(message, payload):
             self._repeat_at_s = -np.inf
 
-    def _allowed_senders(self, message: m.ReduceMessage) -> list[int]:
+    def _allowed_senders(self, message: m.ReduceMessage) -> Container[int | None]:
         match message:
             case m.Ready() | m.Done():
                 return self.children
             case m.Partial():
                 return self._place_in_tree(message.chunk).children
             case m.Result():
-                return [
-                    each
-                    for each in (self._place_in_tree(message.chunk).parent, self._source)
-                    if each is not None
-                ]
+                return self._place_in_tree(message.chunk).parent, self._source
             case m.Taken():
                 return [*self._streams]
         return self.peers()
@@ -752,10 +743,9 @@ class TreeAllReduce:
     def _on_complete(self) -> None:
         self._start()  # a worker that only fetches the result has not heard of the beginning
         self.result = self._values
-        dead, existed = self._expected_result
+        self.among = tuple(sorted({*range(self.topology.n)} - {*self._result_dead}))
+        self._from_earlier_tree = self._source is not None or self._result_dead != self.dead
         self._source = None
-        self.among = tuple(sorted({*range(self.topology.n)} - {*dead}))
-        self._from_earlier_tree = existed or dead != self.dead
 
     def close(self) -> None:
         """Note that all workers have the result, and tell the children."""
