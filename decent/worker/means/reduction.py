@@ -463,7 +463,10 @@ class TreeAllReduce:
         """Send heartbeats along the tree, whose edges may be missing in the topology."""
         if not self.closed:
             for peer in self.peers():
-                self._send(peer, m.DeadWorkers)
+                self.send_dead_workers(peer)
+
+    def send_dead_workers(self, to: int) -> None:
+        self._send(to, m.DeadWorkers)
 
     def _send_progress(self) -> None:
         """Tell the neighbours in the tree how far this worker is."""

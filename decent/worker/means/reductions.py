@@ -154,7 +154,7 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
         if not excluded:  # an excluded worker cannot exclude others
             self._exclude(reduction, set(message.dead))
         if reduction.dead != message.dead:
-            self._send_dead_workers(message.src, reduction)
+            reduction.send_dead_workers(message.src)
         else:
             reduction.receive(message, payload)
             self._check_result(reduction)
@@ -163,15 +163,6 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
         """Continue every all-reduce without the workers `dead`."""
         for reduction in self.values():
             self._exclude(reduction, dead)
-
-    def _send_dead_workers(self, to: int, reduction: TreeAllReduce) -> None:
-        self.context.send(
-            to,
-            m.DeadWorkers,
-            round=reduction.round,
-            dead=reduction.dead,
-            revision=reduction.revision,
-        )
 
     def _store_early_message(self, message: m.ReduceMessage, payload: Array | None) -> None:
         """Buffer a message for an all-reduce that this worker has not started yet."""
