@@ -174,8 +174,8 @@ class FinalAllReduces(AllReduceRounds):
                 reduction.revise(self._revision, dead - {self.context.me})
                 self._watch_tree(reduction)
 
-    def _on_excluded(self, reduction: TreeAllReduce, workers: set[int]) -> None:
-        """Log a fault when the final merge has to restart, unless its result has these workers."""
+    def _on_excluded(self, reduction: TreeAllReduce) -> None:
+        """Log a fault when the final merge has to restart, unless it has its result already."""
         if reduction.result is None:
             members = self.peers.members
             dead = {*reduction.dead} & {*(members.others if members else reduction.dead)}
@@ -289,9 +289,7 @@ class FinalAllReduces(AllReduceRounds):
         return next_s if exchanging or self._is_averaging else min(next_s, super().next_s())
 
     def send_heartbeats(self) -> None:
-        self._forget_old_tree_neighbours(
-            [*self.values(), *self.means.trees(), *self.meetings.values()]
-        )
+        self._forget_old_tree_neighbours()
         self._take_back_returned()
         self.means.send_heartbeats()
         self.meetings.send_heartbeats()
@@ -300,11 +298,12 @@ class FinalAllReduces(AllReduceRounds):
             if all(reduction.closed for reduction in self.values()):
                 self.tree_neighbours.clear()
 
-    def _forget_old_tree_neighbours(self, reductions: Iterable[TreeAllReduce]) -> None:
-        """Stop expecting heartbeats from peers that are in none of the open `reductions`.
+    def _forget_old_tree_neighbours(self) -> None:
+        """Stop expecting heartbeats from peers that are in none of the open all-reduces.
 
         They send no heartbeats any more, and would be declared dead.
         """
+        reductions = [*self.values(), *self.means.trees(), *self.meetings.values()]
         present = {peer for each in reductions if not each.closed for peer in each.peers()}
         for peer in self.tree_neighbours.keys() - present:
             del self.tree_neighbours[peer]

@@ -177,13 +177,12 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
         if self.context.me in dead:
             self._fail_excluded()
             return
-        further = {worker for worker in dead if 0 <= worker < self.topology.n} - {*reduction.dead}
-        if reduction.exclude(further):
-            self._on_excluded(reduction, further)
+        if reduction.exclude(worker for worker in dead if 0 <= worker < self.topology.n):
+            self._on_excluded(reduction)
             self._watch_tree(reduction)
 
-    def _on_excluded(self, reduction: TreeAllReduce, workers: set[int]) -> None:
-        """Handle the restart of an all-reduce without these `workers`. By default do nothing, since
+    def _on_excluded(self, reduction: TreeAllReduce) -> None:
+        """Handle the restart of an all-reduce without some workers. By default do nothing, since
         periodic means also exclude workers that have simply finished."""
 
     def _fail_excluded(self) -> None:
