@@ -275,3 +275,13 @@ class ChunkStream:
     def retry_at_s(self) -> float:
         """Return the time when the next chunk has to be sent again, or inf."""
         return min((due_s for _, due_s in self._chunks_to_resend()), default=math.inf)
+
+
+class SlidingStream(ChunkStream):
+    """A stream to a peer that stores at most `limits.window` chunks from the first in flight on."""
+
+    @property
+    def open(self) -> bool:
+        """Whether the next chunk fits into that sliding window too."""
+        first = min(self.in_flight, default=math.inf)
+        return super().open and self.queue[0] - first < self.context.limits.window

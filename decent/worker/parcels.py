@@ -19,7 +19,7 @@ import numpy as np
 
 from decent.errors import RuntimeFault
 from decent.worker.context import Context
-from decent.worker.flow import ChunkStream
+from decent.worker.flow import SlidingStream
 from decent.worker.peers.peer import Peer, Peers
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
@@ -51,18 +51,12 @@ class Piece(NamedTuple):
 
 
 @dataclass
-class Outgoing(ChunkStream):
+class Outgoing(SlidingStream):
     """The chunks for one peer that it has not confirmed."""
 
     pieces: dict[int, Piece] = field(default_factory=dict)
     count: int = 0  # of all chunks so far
     stored: int = 0  # the cost of `pieces`
-
-    @property
-    def open(self) -> bool:
-        """Whether the next chunk fits into the window, which begins at the first one in flight."""
-        first = min(self.in_flight, default=math.inf)
-        return super().open and self.queue[0] - first < self.context.limits.window
 
 
 @dataclass

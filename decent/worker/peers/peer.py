@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from decent.worker.context import Context, Limits
-from decent.worker.flow import ChunkStream, RoundTrip, SendWindow
+from decent.worker.flow import ChunkStream, RoundTrip, SendWindow, SlidingStream
 from decent.worker.peers.members import Members
 from decent.worker.slots import Array
 from decent.worker.wire.messages import Health
@@ -20,7 +20,7 @@ EXCHANGE_FIELDS = "seq", "mix", "started", "mixed", "squared", "declined"
 
 
 @dataclass(kw_only=True)
-class Exchange(ChunkStream):
+class Exchange(SlidingStream):
     """The initiator's half of an exchange with `peer`."""
 
     peer: int
@@ -31,16 +31,6 @@ class Exchange(ChunkStream):
     mixed: int = 0  # number of values
     squared: float = 0.0  # ‖m_i − m_j‖² over the mixed chunks
     declined: str = ""  # why the peer mixes no further chunks
-
-    @property
-    def open(self) -> bool:
-        """Whether the next chunk fits into the sliding window.
-
-        The peer stores its replies from the first chunk in flight on, and never more than
-        `limits.window`.
-        """
-        first = min(self.in_flight, default=math.inf)
-        return super().open and self.queue[0] - first < self.context.limits.window
 
 
 @dataclass
