@@ -317,3 +317,11 @@ class Context:
         problem = f"worker {self.me}'s parameters are not finite at step {self.clock.steps}"
         why = self.why_diverging or "training has diverged; try a lower learning rate"
         self.fail(RuntimeFault(f"{problem}: {why}"))
+
+    def fail_without_model(self) -> None:
+        """Stop this worker because it has no parameters, and no peer has sent it any in time."""
+        message = (
+            f"worker {self.me} found no neighbour in {self.limits.start_s:g} s that sends it a "
+            "model to begin with. Check that others train, and start it again"
+        )
+        self.fail(RuntimeFault(message))

@@ -19,7 +19,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from decent.errors import RuntimeFault
 from decent.worker.continuous.history import BATCH, UpdateHistory, UpdatesFromWorker
 from decent.worker.continuous.replica import PeerState, Replica
 from decent.worker.continuous.transfer import (
@@ -407,16 +406,11 @@ class Recovery:
 
     def _check_join_timeout(self) -> None:
         context = self._context
-        start_s = context.limits.start_s
         if self.reading is not None:  # whose source is alive
             self._give_up_s = math.inf
-        self._give_up_s = min(self._give_up_s, context.now_s + start_s)
+        self._give_up_s = min(self._give_up_s, context.now_s + context.limits.start_s)
         if context.now_s >= self._give_up_s:
-            message = (
-                f"worker {context.me} found no neighbour in {start_s:g} s that sends it a model to "
-                "begin with. Check that others train, and start it again"
-            )
-            context.fail(RuntimeFault(message))
+            context.fail_without_model()
 
 
 def _is_many_steps_behind(steps: int, others: int) -> bool:

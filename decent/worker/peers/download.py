@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from decent.errors import RuntimeFault
 from decent.worker.context import Context
 from decent.worker.flow import ChunkStream, SendWindow
 from decent.worker.peers.peer import Peers
@@ -68,7 +67,6 @@ class ParameterDownload:
     def poll(self) -> None:
         """Request the next chunks of the model, and retry those that have timed out."""
         now_s = self.context.now_s
-        limits = self.context.limits
         if self.in_turns and any(map(self._can_send, self.peers)):
             self._begin_s = min(self._begin_s, now_s + GATHER_S)
         if self._waits_for_turn:
@@ -76,13 +74,9 @@ class ParameterDownload:
             return
         if self.context.staleness.has_model or any(map(self._has_model, self.peers)):
             self._end_s = math.inf  # chunks may wait long behind other traffic
-        self._end_s = min(self._end_s, now_s + limits.start_s)
+        self._end_s = min(self._end_s, now_s + self.context.limits.start_s)
         if now_s >= self._end_s:
-            message = (
-                f"worker {self.context.me} found no neighbour in {limits.start_s:g} s that sends "
-                "it a model to begin with. Check that others train, and start it again"
-            )
-            self.context.fail(RuntimeFault(message))
+            self.context.fail_without_model()
         for worker in [each for each in self._sources if not self._can_send(each)]:
             self._give_up(worker)
         self._add_sources()
