@@ -96,6 +96,12 @@ class Slots:
         """Return the number of values in `chunk`."""
         return min(self.chunk, self.values - chunk * self.chunk)
 
+    def slices_within(self, chunks: range) -> Iterator[tuple[int, slice]]:
+        """Yield each of the `chunks`, with its slice of a vector that has only their values."""
+        for number, chunk in enumerate(chunks):
+            start = number * self.chunk
+            yield chunk, slice(start, start + self.size(chunk))
+
     def stale_chunks(self, time: float, age: float) -> list[int]:
         """Return the chunks whose lazily applied momentum or outer step is overdue at `time`.
 
@@ -297,10 +303,9 @@ class Slots:
 
         There must be no other slot.
         """
-        start = self.slice_of(chunks[0]).start
-        for chunk in chunks:
+        for chunk, where in self.slices_within(chunks):
             span = self.slice_of(chunk)
-            new = values[span.start - start : span.stop - start]
+            new = values[where]
             self.instrument.on_overwrite(chunk, 0, new - self.array[0, span])
             self.before_change(chunk, True)
             self.array[0, span] = new

@@ -335,8 +335,8 @@ class EdgeModel:
         taken.add_to(moved, UNIT)
         own.add_to(moved, factor)
         time = self._context.time
-        for chunk in chunks:
-            part = moved[slots.slice_of(chunk).start - span.start :][: slots.size(chunk)]
+        for chunk, where in slots.slices_within(chunks):
+            part = moved[where]
             slots.drift(chunk, time)
             for slot, coefficient in zip(slots.system.slots, mix, strict=True):
                 slots.overwrite(chunk, time, slot, slots.read(chunk, slot) + 2 * coefficient * part)

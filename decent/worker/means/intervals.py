@@ -25,7 +25,7 @@ after its training ends; the others continue without it. They also do while it i
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -252,16 +252,9 @@ class PeriodicAveraging(AllReduceRounds):
         """Tell the other workers that an all-reduce has begun."""
         reduction.send_heartbeats()
 
-    def _chunk_slices(self, number: int) -> Iterator[tuple[int, slice]]:
-        """Yield each chunk of all-reduce `number`, with its slice of that all-reduce's buffer."""
-        start = self._span_of_part(number).start
-        for chunk in self._chunks_of_part(number):
-            span = self.slots.slice_of(chunk)
-            yield chunk, slice(span.start - start, span.stop - start)
-
     def _copy_part(self, number: int, time: float) -> Array:
         vector = np.empty_like(self.slots.array[0, self._span_of_part(number)])
-        for chunk, where in self._chunk_slices(number):
+        for chunk, where in self.slots.slices_within(self._chunks_of_part(number)):
             out = vector[where]
             message = self.slots.snapshot(chunk, time, out=out)
             if message is not out:
@@ -330,7 +323,7 @@ class PeriodicAveraging(AllReduceRounds):
             del self._open[reduction.round]
             self._begin_next_all_reduce()
             return
-        for chunk, where in self._chunk_slices(number):
+        for chunk, where in self.slots.slices_within(self._chunks_of_part(number)):
             if self._apply_to_chunk(chunk, ours[where], mean[where], reduction) is None:
                 self.context.fail_diverged()
                 return
