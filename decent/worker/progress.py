@@ -141,13 +141,14 @@ class ProgressTracker:
         """Yield the peers that are not dead, with their reports."""
         return (each for each in self.reports.items() if not self._peers.is_dead(each[0]))
 
+    def all_reports(self) -> list[m.Progress]:
+        """Return this worker's report, and then those of the peers that are not dead."""
+        return [self.report(), *(each for _, each in self.live_peer_reports())]
+
     @property
     def data_differ(self) -> bool:
         """Whether some of the living workers are known to have different data."""
-        fingerprints = {
-            self.training.data,
-            *(each.training.data for _, each in self.live_peer_reports()),
-        }
+        fingerprints = {each.training.data for each in self.all_reports()}
         return len(fingerprints - {0}) > 1
 
     def leader_progress(self) -> float:

@@ -574,10 +574,7 @@ class Sender:
         way_s = max(
             (other.round_trip_s / 2 for other in self._replica.live_peers), default=math.inf
         )
-        reports = [
-            self._progress.report(),
-            *(each for _, each in self._progress.live_peer_reports()),
-        ]
+        reports = self._progress.all_reports()
         steps_s = [each.step_s for each in reports if each.step_s] or [self.round_s]
         steps = max(self._planned_steps, self._context.handover.lag)
         return (steps * max(steps_s) + way_s) / min(steps_s)

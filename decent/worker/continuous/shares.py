@@ -90,8 +90,7 @@ def relative_weight(progress: ProgressTracker, weighs_by_speed: bool) -> float:
     part = progress.training.part
     if not weighs_by_speed or (part is not None and not (part.is_whole and part.share)):
         return progress.batch_share
-    reports = [progress.report(), *(each for _, each in progress.live_peer_reports())]
-    speed = update_weight_of([WeightedWorker(1.0, each) for each in reports]).speed
+    speed = update_weight_of([WeightedWorker(1.0, each) for each in progress.all_reports()]).speed
     return float(speed ** (PRIVATE if progress.data_differ else SAME))
 
 
