@@ -35,7 +35,7 @@ from decent.worker.context import Context
 from decent.worker.instrument import FullUpdate, Instrument
 from decent.worker.ledger import entries
 from decent.worker.ledger.entries import Number, Sums
-from decent.worker.ledger.probes import PROBES, RandomProjections, StepMeter, audited_chunks
+from decent.worker.ledger.probes import PROBES, RandomProjections, StepMeter
 from decent.worker.slots import Array, Slots
 from decent.worker.stored_fields import Checkpointed
 from decent.worker.wire.messages import Content
@@ -235,10 +235,7 @@ class Ledger(Instrument):
 
     def attach(self, context: Context, slots: Slots) -> None:
         """Start to record the changes of the worker's state, `slots`."""
-        kept = self._kept
-        if kept is None:
-            kept = audited_chunks(True, 0, slots.values, slots.chunk)
-        assert kept is not None
+        kept = range(slots.chunks) if self._kept is None else self._kept
         stepped = self._stepped
         if stepped is None:
             stepped = np.zeros((len(kept), PROBES))
