@@ -97,18 +97,17 @@ class ChunkMixer(Checkpointed):
                 "the peer wants its parameters to be read in shared memory, "
                 "but this exchange does not send parameters"
             )
+        theirs = self.codec.decode_message(payload, size, self._dtype)
         if self.is_exact:
-            theirs = self.codec.decode_message(payload, size, self._dtype)
             live = EncodedChunk(self.slots.message(chunk, self.context.time))
             difference = self._payload_buffer(peer, chunk, answer=True)
             self._mix_chunk(packet, difference, partial(_subtract, theirs, live), request.mix, None)
             self.context.stats.models_sent += size / self.slots.values
             return difference.view(np.uint8)
-        decoded = self.codec.decode_message(payload, size, self._dtype)
         values = self._values_to_send(peer, chunk)
-        ours = self.codec.encode_reply(values, decoded)
+        ours = self.codec.encode_reply(values, theirs)
         self._measure_error(values, ours, None)
-        self._mix_encoded(packet, ours, decoded, request.mix)
+        self._mix_encoded(packet, ours, theirs, request.mix)
         self.context.stats.models_sent += ours.size / self.slots.values
         return ours.payload
 
