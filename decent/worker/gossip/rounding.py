@@ -177,11 +177,9 @@ class EdgeEncoding(GridEncoding):
         span = self.gossip.slots.slice_of(chunk)
         values: Array = self.gossip.slots.array[0, span].copy()
         encoded = replace(self, may_coarsen=False).encode(values, span, 0)
-        return (
-            values
-            if encoded is None
-            else self.payload_for(-1, encoded.values, span, encoded.payload, 0)
-        )
+        if encoded is None:
+            return values
+        return self.payload_for(-1, encoded.values, span, encoded.payload, 0)
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
