@@ -19,6 +19,7 @@ from decent.cli import options
 from decent.cli.options import RunOptions, Target
 from decent.errors import ConfigError, ModelError
 from decent.files.text_files import make_printable
+from decent.files.writing import is_locked
 
 if TYPE_CHECKING:
     from decent.execution import Plan
@@ -78,7 +79,6 @@ def invite(folder: Path | None, accept: str | None, remove: str | None) -> None:
 def _active_folder(given: Path | None) -> Path:
     """Return the folder of the running job that has an invitation. Raises ConfigError."""
     from decent.files.run_folder import RunFolder
-    from decent.files.writing import is_locked
 
     found = [path.parent for pattern in RUN_FOLDERS for path in Path().glob(pattern)]
     folders = [given] if given else found
@@ -241,7 +241,6 @@ def _start_server(
 
 def _resume_if_unfinished(plan: Plan) -> Plan:
     """Return the plan, set to resume if the same command has left an unfinished run."""
-    from decent.files.writing import is_locked
     from decent.launcher.friends import folders
     from decent.launcher.resume import with_stored_graph
 

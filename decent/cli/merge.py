@@ -10,6 +10,7 @@ import click
 
 from decent.cli import options
 from decent.cli.options import FILE
+from decent.errors import ConfigError, ModelError
 
 if TYPE_CHECKING:
     from decent.merge_files.adapter_merge import MergedLayers, Rank
@@ -67,7 +68,6 @@ def merge(
 
     LoRA adapters are merged so that the result changes the base model by the mean of their changes.
     """
-    from decent.errors import ConfigError, ModelError
     from decent.files.outputs import check_file, check_folder, explaining_write_errors
     from decent.inputs import toml
     from decent.merge import Mean, check_weights, get
@@ -139,8 +139,6 @@ def merge(
 
 def _read_rank(text: str | None) -> Rank:
     """Return the value of --rank. Raises ConfigError if it is not valid."""
-    from decent.errors import ConfigError
-
     if text is None:
         return None
     if text == "all":

@@ -10,6 +10,8 @@ import click
 
 from decent.cli import options
 from decent.cli.options import FILE
+from decent.errors import ConfigError, DamagedFile
+from decent.files.outputs import check_file, explaining_write_errors
 
 UNREADABLE = 3
 """the exit code of --audit if a file of the run cannot be read"""
@@ -124,8 +126,6 @@ def _write_figure(
     folders: Sequence[Path], out: Path | None, xs: Sequence[str], ys: Sequence[str]
 ) -> None:
     """Draw the figure of a sweep or of several runs, and print where it is."""
-    from decent.errors import ConfigError
-    from decent.files.outputs import check_file, explaining_write_errors
     from decent.observe import style
     from decent.observe.report import figure, groups
 
@@ -147,8 +147,6 @@ def _write_figure(
 
 def _write_page(runs: Sequence[Path], out: Path | None) -> None:
     """Write the page about these runs, and print where it is."""
-    from decent.errors import ConfigError
-    from decent.files.outputs import check_file, explaining_write_errors
     from decent.files.run_folder import RunFolder
     from decent.observe import report as reports
 
@@ -164,7 +162,6 @@ def _write_page(runs: Sequence[Path], out: Path | None) -> None:
 
 def _write_curves(runs: Sequence[Path], file: Path) -> None:
     """Write the curves of these runs, or of a sweep, as a CSV table."""
-    from decent.files.outputs import check_file, explaining_write_errors
     from decent.observe import curves
     from decent.observe.report import groups
 
@@ -179,7 +176,6 @@ def _write_curves(runs: Sequence[Path], file: Path) -> None:
 
 def write_trace(run: Path, file: Path, option: str) -> None:
     """Write the events of a run for Perfetto. The user has given the file with this `option`."""
-    from decent.files.outputs import check_file, explaining_write_errors
     from decent.observe import perfetto
 
     check_file(file, option=option)
@@ -193,7 +189,6 @@ def audit_run(run: Path, edges: bool, as_json: bool) -> int:
 
     Returns the exit code.
     """
-    from decent.errors import DamagedFile
     from decent.observe.audit import render
     from decent.observe.console import make_console
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from decent.cli import options
+from decent.errors import ConfigError, RuntimeFault
 
 SUMMARY_WITHIN_S = 10.0
 """the time to wait for the summary after a run has ended"""
@@ -43,7 +44,6 @@ def _watch_folder(folder: Path, as_json: bool) -> int:
     from decent import config as configs
     from decent import observe
     from decent.cli.run import print_summary
-    from decent.errors import RuntimeFault
     from decent.execution import STATUS_EVERY_S
     from decent.files.run_folder import RunFolder
     from decent.files.writing import is_locked, read_stored
@@ -82,7 +82,6 @@ def _watch_address(address: str) -> None:
     Raises ConfigError if it does not answer the first request.
     """
     from decent import observe
-    from decent.errors import ConfigError
     from decent.execution import STATUS_EVERY_S
     from decent.observe.console import make_console
 

@@ -12,6 +12,7 @@ import click
 from decent.cli import options
 from decent.cli.group import CommandGroup
 from decent.cli.options import POSITIVE
+from decent.files.outputs import check_file
 
 if TYPE_CHECKING:
     from decent.topology import Topology
@@ -118,7 +119,6 @@ def optimize(
       decent topology optimize barbell -n 10
       decent topology optimize wan8 -o wan8-fast.toml
     """
-    from decent.files.outputs import check_file
     from decent.observe.topology import comparison_as_dict, render_comparison
     from decent.topology import optimize, save
     from decent.topology.files import check_suffix
@@ -153,7 +153,6 @@ def measure(hosts: str, seconds: float, out: Path | None, as_json: bool) -> None
     \b
       decent topology measure berlin,me@10.0.0.7,oslo -o wan.toml
     """
-    from decent.files.outputs import check_file
     from decent.inputs.host_list import parse_hosts
     from decent.observe.topology import as_dict, render_topology
     from decent.plan.links import measure
