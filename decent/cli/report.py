@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -190,7 +189,6 @@ def audit_run(run: Path, edges: bool, as_json: bool) -> int:
     Returns the exit code.
     """
     from decent.observe.audit import render
-    from decent.observe.console import make_console
 
     try:
         found = render.audit_run(run)
@@ -198,9 +196,9 @@ def audit_run(run: Path, edges: bool, as_json: bool) -> int:
         click.echo(f"decent: error: {' '.join(str(error).split())}", err=True)
         return UNREADABLE
     if as_json:
-        click.echo(json.dumps(render.audit_as_dict(found), indent=2, allow_nan=False))
+        options.print_result(render.audit_as_dict(found), as_json)
     else:
         click.echo(render.summarise(found))
         if edges or not found.balanced:
-            make_console(soft_wrap=True).print(render.render_details(found, edges))
+            options.print_result(render.render_details(found, edges), as_json, soft_wrap=True)
     return 0 if found.balanced else 1
