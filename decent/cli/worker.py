@@ -88,23 +88,21 @@ def worker(
     if attached:
         token = hosts.read_token(die_with_parent=attached == "ray")
     common_folder: Path | None = None
+    if all_hosts:
+        command = ["decent", "launch", "--hosts", all_hosts]
+        common_folder = resume or given["out"]
 
     def resume_command(folder: Path) -> list[str]:
         return [*command, "--resume", str(common_folder or folder)]
 
     with ExitStack() as stack:
-        if all_hosts:
-            command = ["decent", "launch", "--hosts", all_hosts]
-            common_folder = resume or given["out"]
-            launch = str(meeting.port)
-            if resume:
-                given["workers"] = None
-                resume = stack.enter_context(hosts.reserve_run_folder(resume, place[0], launch))
-            elif given["out"]:
-                out = stack.enter_context(hosts.reserve_run_folder(given["out"], place[0], launch))
-                given["out"] = out
-        elif given["out"] and place and "SLURM_STEP_ID" in os.environ:  # all tasks get this -o
-            folder = hosts.reserve_run_folder(given["out"], place[0], str(meeting.port))
+        launch = str(meeting.port)
+        is_slurm_task = place and "SLURM_STEP_ID" in os.environ
+        if all_hosts and resume:
+            given["workers"] = None
+            resume = stack.enter_context(hosts.reserve_run_folder(resume, place[0], launch))
+        elif given["out"] and (all_hosts or is_slurm_task):  # all hosts or tasks get this -o
+            folder = hosts.reserve_run_folder(given["out"], place[0], launch)
             given["out"] = stack.enter_context(folder)
         own = RunOptions(**given)
         target, script = config_and_script(targets, module, ctx.meta[SCRIPT_ARGUMENTS])
