@@ -7,7 +7,6 @@ old command that is still defined does what it always did: its replacement does 
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
 from typing import Any
 
 import click
@@ -51,12 +50,11 @@ def _old_command(old: str, new: str, command: click.Command) -> click.Command:
     """Return a hidden copy of `command` that warns before it runs."""
     hidden = copy.copy(command)
     hidden.hidden = True
-    run: Callable[..., Any] | None = command.callback
+    run = command.callback
+    assert run is not None
 
     def warn_and_run(*args: Any, **given: Any) -> Any:
         _warn_deprecated(f"decent {old}", f"decent {new}")
-        if run is None:
-            return None
         return run(*args, **given)
 
     hidden.callback = warn_and_run
