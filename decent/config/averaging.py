@@ -250,9 +250,7 @@ def with_gossip_arguments(
     kept = {key: value for key, value in keys.items() if _table_of(key) not in replaced}
     own = {key: value for key, value in kept.items() if key not in defaulted}
     if arguments.get("averaging") in METHODS and arguments["averaging"] != keys["averaging"]:
-        chosen = own | arguments
-        defaulted = chosen.keys() - own.keys() - arguments.keys()
-        return fill_in_defaults(chosen, defaulted, workers, "network")
+        return fill_in_defaults(own | arguments, (), workers, "network")
 
     # The user's graph and dynamics have had their effect on the choice already.
     settled = {"topology", "dynamics"} if "dynamics.name" in own else {"topology"}
