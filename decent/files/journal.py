@@ -54,8 +54,7 @@ class Journal:
         self._path = path or Path()
         self._most = most
         self._fd = CLOSED
-        self._lines: list[bytes] = []
-        self._buffered = 0  # bytes in `_lines`
+        self._lines = bytearray()
         self._lost = 0  # lines that could not be written
         self._before = 0  # bytes in files that were rotated away
         self._size = 0
@@ -81,9 +80,8 @@ class Journal:
         """Write an event, a dictionary or a struct."""
         if self._fd != CLOSED:
             line = self._encode(event) + b"\n"
-            self._lines.append(line)
-            self._buffered += len(line)
-            if self._buffered > PENDING:
+            self._lines.extend(line)
+            if len(self._lines) > PENDING:
                 self.flush()
 
     def flush(self) -> None:
@@ -91,9 +89,8 @@ class Journal:
         if self._fd == CLOSED or not self._lines:
             return
         lines = self._lines
-        self._lines = []
-        self._buffered = 0
-        data = b"".join(lines)
+        self._lines = bytearray()
+        data = bytes(lines)
         if self._lost:
             data = self._encode({"event": "gap", "lost": self._lost}) + b"\n" + data
         if not self._numbered:
@@ -107,7 +104,7 @@ class Journal:
                 until = "there is room" if is_disk_full(error) else "it can be written again"
                 message = f"{self._path}: {error.strerror}; lines are dropped until {until}"
                 print(message, flush=True)
-            self._lost += len(lines)
+            self._lost += lines.count(b"\n")
             return
         if self._size > self._most:
             self._rotate()
@@ -136,7 +133,7 @@ class Journal:
             return
         self._before += self._size
         self._open()
-        self._lines = [self._encode({"event": "rotated", "before": self._before}) + b"\n"]
+        self({"event": "rotated", "before": self._before})
         self.flush()
 
     def reopen(self) -> None:
