@@ -73,9 +73,6 @@ class Overlay:
         self._found: set[str] = set()
         self._at_start = _list_top_folders(self._work)
 
-    def _hidden(self, real: str) -> str:
-        return path_below(self.root, real)
-
     def place(self, path: Any) -> Any:
         """Return where the worker's copy of `path` belongs."""
         name = os.fspath(path) if isinstance(path, os.PathLike) else path
@@ -89,10 +86,10 @@ class Overlay:
                 break
         top = self._work if each == self._work else os.path.dirname(self._settings)
         is_setting = real.startswith(self._settings) and not top.startswith(self._settings)
-        hidden = self._hidden(real)
+        hidden = path_below(self.root, real)
         if (is_setting or SHARED.search(real.removeprefix(top))) and not os.path.lexists(hidden):
             folder = os.path.dirname(real)
-            if os.path.exists(folder) or not os.path.exists(self._hidden(folder)):
+            if os.path.exists(folder) or not os.path.exists(path_below(self.root, folder)):
                 return path
         return hidden
 
