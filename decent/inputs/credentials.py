@@ -75,14 +75,11 @@ def find_tokens_by_pattern(text: str) -> Iterator[Secret]:
     """Yield the secrets in `text` that match a known format of access tokens."""
     for what, form in _FORMS.items():
         for found in form.finditer(text):
-            has_value = "value" in form.groupindex
-            is_real = (
-                not NO_SECRET.fullmatch(found["value"])
-                if has_value
-                else _has_varied_characters(found[0])
-            )
-            if is_real:
-                yield Secret(*found.span("value" if has_value else 0), what)
+            if "value" in form.groupindex:
+                if not NO_SECRET.fullmatch(found["value"]):
+                    yield Secret(*found.span("value"), what)
+            elif _has_varied_characters(found[0]):
+                yield Secret(*found.span(), what)
 
 
 def _has_varied_characters(token: str) -> bool:
@@ -134,7 +131,7 @@ def first_line_with_secret(secrets: Iterator[Secret], text: str) -> tuple[int, s
 def secrets_in_arguments(arguments: Sequence[str]) -> list[str]:
     """Return the secrets among the arguments of a script, the longest first."""
     found = set[str]()
-    for before, word in zip(["", *arguments], arguments, strict=False):
+    for before, word in pairwise(["", *arguments]):
         is_value = before.startswith("-") and "=" not in before and not word.startswith("--")
         name, _, value = word.partition("=")
         if is_value and is_secret(before, word):
@@ -162,7 +159,7 @@ def hide_known_secrets(text: str, secrets: Sequence[str]) -> str:
 def hide_in_arguments(arguments: Sequence[str]) -> tuple[str, ...]:
     """Replace each token or password in a script's arguments with `<secret>`."""
     hidden = []
-    for before, word in zip(["", *arguments], arguments, strict=False):
+    for before, word in pairwise(["", *arguments]):
         own = [
             each
             for each in secrets_in_arguments([before, word])
