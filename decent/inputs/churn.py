@@ -114,11 +114,11 @@ def _rows(text: str, notes: Notes) -> Iterator[Row]:
         return
     for title in records[: max(0, start - 1)]:
         notes.add("lines above the header, which were ignored", title.line)
+    sample = records[start].cells
     header = records[start - 1].cells if start else []
     if header and header[0] and _as_number(header[0]) >= 0 and header != ["0", "1", "2"]:
         start -= 1  # a row with an unknown event, and not pandas' default header
         header = []
-    sample = next(each.cells for each in records[start:] if _find_event(each.cells) >= 0)
     width = max(3, len(header), len(sample))
     if len(sample) == len(header) + 1 and sample[-1]:  # R has no cell above its index
         header = ["", *header]

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -95,13 +94,13 @@ def _read_file(path: Path, source: str) -> list[Host]:
     if not entries:
         raise ConfigError(f"{source}: the file has no hosts", remedy=FORMS)
     hosts: list[Host] = []
-    seen = Counter[str]()
+    seen = set[str]()
     workers = 0
     for line, entry in entries:
         host = _parse_host(entry, f"{source}, line {line}")
-        if seen[host.name] and ":" in entry:  # schedulers repeat a bare name for each worker
+        if host.name in seen and ":" in entry:  # schedulers repeat a bare name for each worker
             notes.add("repeated hosts, whose workers were added up", line)
-        seen[host.name] += 1
+        seen.add(host.name)
         if host.name.lower() in TOTALS and host.workers == workers:
             notes.add("a row with the total, which was ignored", line)
         else:

@@ -6,6 +6,7 @@ import ast
 import json
 import re
 import warnings
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -212,9 +213,7 @@ def _as_python(source: str) -> str:
 def readable_text(data: bytes, name: str) -> str:
     """Return the text of a file for a person to read: of a notebook, the code that would run."""
     if is_notebook(name):
-        try:
+        with suppress(ConfigError):
             cells = parse_cells(data, name)
-        except ConfigError:
-            return text_files.decode(data)
-        return "\n".join(f"# cell {each.number}\n{each.source}\n" for each in cells)
+            return "\n".join(f"# cell {each.number}\n{each.source}\n" for each in cells)
     return text_files.decode(data)
