@@ -43,11 +43,8 @@ class SweepRun:
         self._sweep = sweep
         self._out = out
         self._tell = tell
-        devices = {
-            each.tuning.plan.config.simulation.device
-            for cell in sweep.cells
-            for each in cell.candidates
-        }
+        self._candidates = [each for cell in sweep.cells for each in cell.candidates]
+        devices = {each.tuning.plan.config.simulation.device for each in self._candidates}
         self._best = sweep.tune.best
         self._pool = Pool(jobs or (cores() if devices == {"cpu"} else 1), sweep.home, out, tell)
         self._metric = sweep.tune.metric
@@ -58,7 +55,7 @@ class SweepRun:
         cells = self._sweep.cells
         check_folder(self._out, replace=is_sweep(self._out))
         with closing(self._pool):
-            self._check([each for cell in cells for each in cell.candidates])
+            self._check()
             self._out.mkdir(parents=True, exist_ok=True)
             with folder_lock(self._out):
                 self._write(SweepRecord())
@@ -77,8 +74,8 @@ class SweepRun:
 
     def _forget_runs_of_changed_code(self) -> None:
         changed: set[str] = set()
-        candidates = [each for cell in self._sweep.cells for each in cell.candidates]
-        for trial in (trial for each in candidates for trial in (each.tuning, *each.reported)):
+        trials = [trial for each in self._candidates for trial in (each.tuning, *each.reported)]
+        for trial in trials:
             if (finished := trial.finished(self._out)) and (files := changed_files(finished.code)):
                 changed.update(files)
                 (self._out / trial.folder / FINISHED).unlink()
@@ -105,15 +102,15 @@ class SweepRun:
     def _write(self, record: SweepRecord) -> None:
         write_stored(self._out / SWEEP_FILE, msgspec.to_builtins(record))
 
-    def _check(self, candidates: Sequence[Candidate]) -> None:
+    def _check(self) -> None:
         """Start each configuration that has never run, so that mistakes show before any run."""
         new = [
             each.reported[0]
-            for each in candidates
+            for each in self._candidates
             if not (each.tuning.finished(self._out) or each.reported[0].finished(self._out))
         ]
         if new:
-            self._tell(f"checking {len(new)} of {len(candidates)} configurations")
+            self._tell(f"checking {len(new)} of {len(self._candidates)} configurations")
         for _ in self._pool.carry_out(check_trial, new):
             pass
 
