@@ -75,8 +75,7 @@ def plan_trial(
         raise ConfigError(f"{label}: a run of a sweep cannot choose its seeds", remedy=remedy)
     words = [word for layer in layers for word in overrides.format_overrides(layer)]
     try:
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always", InputWarning)
+        with warnings.catch_warnings(record=True, action="always", category=InputWarning) as caught:
             plan = execution.make_plan(base, [*words, f"seed={seed}"], real=False, scripts=False)
     except InputError as error:
         raise ConfigError(f"{label}: {error}") from None
@@ -134,8 +133,7 @@ def run_trial(trial: Trial, out: Path) -> None:
         shutil.rmtree(folder)
     plan = replace(trial.plan, out=folder)
     finished = Finished()
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", InputWarning)
+    with warnings.catch_warnings(record=True, action="always", category=InputWarning) as caught:
         try:
             monitor = nullcontext(lambda statuses: None)
             summary = execution.run_plan(plan, simulation.simulate, lambda path: monitor).summary
