@@ -296,10 +296,7 @@ def after_step(worker: int, step: int, fault: Fault) -> Fault:
             learner(stepping)
             if pending and number >= step:
                 pending = False
-                cluster.at(cluster.now_s + fault.at_s, begin)
-
-        def begin() -> None:
-            fault.act(cluster)
+                cluster.at(cluster.now_s + fault.at_s, lambda: fault.act(cluster))
 
         _replace_steps(cluster, worker, make_step)
 
