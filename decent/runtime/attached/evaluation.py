@@ -20,7 +20,7 @@ from torch import Tensor
 
 from decent.model.memory import digest_tensors, has_storage
 from decent.runtime.attached.catching_up.handover import decode, encode
-from decent.runtime.attached.random_numbers import GENERATORS
+from decent.runtime.attached.random_numbers import GENERATORS, random_digests
 from decent.runtime.training_process.first_batch import batch_digest
 from decent.runtime.training_process.session import PeerSession
 from decent.worker import memos
@@ -63,7 +63,7 @@ class DividedEvaluation:
             for position, batch in enumerate(batches):  # to the end, which a loader may need
                 can_share &= _has_only_tensors(batch)
                 if position == 0:
-                    numbers = _random_digests()
+                    numbers = random_digests()
                     self._first_name = self._name(position, batch)
                     self._session.send_memo(self._peers, self._first_name, ANNOUNCEMENT)
                 if can_share and position in own:
@@ -100,7 +100,7 @@ class DividedEvaluation:
             return False
         self._own_bytes += len(content) + memos.OVERHEAD
         has_room = len(content) <= memos.MOST_BYTES and self._own_bytes <= memos.ROOM
-        if not has_room or _random_digests() != numbers:
+        if not has_room or random_digests() != numbers:
             return False
         self._own_s.append(time.perf_counter() - start_s)
         self._own.append(name)
@@ -125,10 +125,6 @@ class DividedEvaluation:
 
 def _has_only_tensors(batch: object) -> bool:
     return isinstance(batch, Mapping) and all(isinstance(each, Tensor) for each in batch.values())
-
-
-def _random_digests() -> list[int]:
-    return [each.digest(each.get_state()) for each in GENERATORS]
 
 
 @contextmanager

@@ -67,6 +67,11 @@ UNSEEDED = (
 )
 
 
+def random_digests() -> list[int]:
+    """Return a digest of each global generator's state, which shows whether code has drawn."""
+    return [each.digest(each.get_state()) for each in GENERATORS]
+
+
 def draws_only_at_start(sampler: object) -> bool:
     """Return whether `sampler` is known to leave the global generators alone after its first item.
 

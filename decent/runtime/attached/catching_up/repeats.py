@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader
 
 from decent.model.memory import digest_tensors, has_storage
 from decent.runtime.attached.loaders import WITHOUT_PROCESSES
-from decent.runtime.attached.random_numbers import GENERATORS
+from decent.runtime.attached.random_numbers import random_digests
 
 ROOM = 1 << 29
 """bytes for the batches and outputs of tests"""
@@ -113,7 +113,7 @@ class RepeatedSteps:
         return map(deepcopy, self._batches[loader])
 
     def _keeping_batches(self, loader: DataLoader[Any], batches: Iterator[Any]) -> Iterator[Any]:
-        numbers = _random_states()
+        numbers = random_digests()
         kept: list[Any] | None = []
         size = 0
         for batch in batches:
@@ -124,7 +124,7 @@ class RepeatedSteps:
             else:
                 kept = None
             yield batch
-        if kept is not None and self.is_quick and numbers == _random_states():
+        if kept is not None and self.is_quick and numbers == random_digests():
             self._batches[loader] = kept
             self._bytes += size
 
@@ -190,10 +190,6 @@ def _are_plain(values: Sequence[Any]) -> bool:
     return all(
         not e.requires_grad if isinstance(e, Tensor) else isinstance(e, PLAIN) for e in values
     )
-
-
-def _random_states() -> list[int]:
-    return [each.digest(each.get_state()) for each in GENERATORS]
 
 
 @contextmanager
