@@ -11,6 +11,7 @@ from typing import Any, TypedDict
 from torch import Tensor
 from torch.optim import Optimizer
 
+from decent.learning.optimizer import parameter_groups
 from decent.model.inventory import ParameterInventory
 
 NOT_COMPARED = "params", "param_names", "foreach", "fused", "capturable", "differentiable"
@@ -31,7 +32,7 @@ class TrainingSetup(TypedDict):
 
 def describe_setup(optimizers: Sequence[Optimizer]) -> TrainingSetup:
     """Collect this worker's hash seed and optimizer settings, to compare them across workers."""
-    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    groups = parameter_groups(optimizers)
     found = {}
     for number, group in enumerate(groups, 1):
         where = f" of group {number}" if len(groups) > 1 else ""
@@ -84,7 +85,7 @@ def find_outside_parameters(
 ) -> Iterator[str]:
     """Yield a warning if the optimizers train parameters that are not in the model."""
     inside = {id(each) for each in (*inventory.model.parameters(), *inventory.learnable.values())}
-    groups = (group for optimizer in optimizers for group in optimizer.param_groups)
+    groups = parameter_groups(optimizers)
     trained = (each for group in groups for each in group["params"] if each.requires_grad)
     shapes = [str([*each.shape]) for each in trained if id(each) not in inside]
     if shapes:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -119,7 +119,7 @@ class Muon(torch.optim.Optimizer):
 
     def _join_groups(self) -> None:
         """Expose the parameter groups of the inner Muon and AdamW as `param_groups`."""
-        self.param_groups = [group for part in self.parts for group in part.param_groups]
+        self.param_groups = parameter_groups(self.parts)
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
@@ -133,6 +133,11 @@ class Muon(torch.optim.Optimizer):
         for part, state in zip(self.parts, state_dict["parts"], strict=True):
             part.load_state_dict(state)
         self._join_groups()
+
+
+def parameter_groups(optimizers: Iterable[torch.optim.Optimizer]) -> list[dict[str, Any]]:
+    """Return the groups of all `optimizers`. Loading a state replaces them by new ones."""
+    return [group for optimizer in optimizers for group in optimizer.param_groups]
 
 
 def check_step_size(dynamics: Dynamics, optimizers: Sequence[torch.optim.Optimizer]) -> None:

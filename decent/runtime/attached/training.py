@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 from torch.utils.data import IterableDataset
 
 from decent.files.worker_log import say
+from decent.learning.optimizer import parameter_groups
 from decent.model.changes import Snapshot
 from decent.model.modules import unfrozen
 from decent.runtime.attached import agreement, limits
@@ -699,19 +700,15 @@ class ScriptTraining:
             self.gain = self.gain.after_delay(time.perf_counter() - start_s)
 
 
-def _param_groups(optimizers: Sequence[Optimizer]) -> list[dict[str, Any]]:
-    return [group for optimizer in optimizers for group in optimizer.param_groups]
-
-
 @contextmanager
 def _keeping_hyperparameters(optimizers: Sequence[Optimizer]) -> Iterator[None]:
     """Preserve the optimizers' `lr`, `momentum` and `betas` while a checkpoint is restored.
 
     The script's schedulers start again at its first step.
     """
-    before = [dict(group) for group in _param_groups(optimizers)]
+    before = [dict(group) for group in parameter_groups(optimizers)]
     yield
-    for group, settings in zip(_param_groups(optimizers), before, strict=True):
+    for group, settings in zip(parameter_groups(optimizers), before, strict=True):
         for name in settings.keys() & {"lr", "momentum", "betas"}:
             if not isinstance(settings[name], Tensor):
                 group[name] = settings[name]

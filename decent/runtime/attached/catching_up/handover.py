@@ -20,6 +20,7 @@ from safetensors import SafetensorError
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from decent.learning.optimizer import parameter_groups
 from decent.runtime.training_process.checkpointer import Stateful
 from decent.runtime.training_process.schedulers import find_schedulers, set_rate
 
@@ -69,7 +70,7 @@ class NamedStates:
         self._named = named
         layers = (each for module in modules for each in module.modules())
         self._norms = [each for each in layers if getattr(each, "running_mean", None) is not None]
-        places = {id(group): place for place, group in enumerate(self._groups)}
+        places = {id(group): place for place, group in enumerate(parameter_groups(optimizers))}
         found = [
             (f"{type(each).__name__} {places[id(each.optimizer.param_groups[0])]}", each)
             for each in find_schedulers(optimizers, watching=True)
@@ -78,17 +79,13 @@ class NamedStates:
         self._schedulers = {name: each for name, each in found if counts[name] == 1}
 
     @property
-    def _groups(self) -> list[dict[str, Any]]:
-        return [group for each in self._optimizers for group in each.param_groups]
-
-    @property
     def statistics(self) -> list[Tensor]:
         """The running means and variances of the norm layers."""
         return [each for layer in self._norms for each in layer.buffers(recurse=False)]
 
     def read(self, step: int) -> State:
         """Return the state without the `statistics`, which is cheap enough for every step."""
-        rates = [float(group["lr"] or 0) for group in self._groups]
+        rates = [float(group["lr"] or 0) for group in parameter_groups(self._optimizers)]
         return State(step, rates, _states_of(self._schedulers), _states_of(self._named))
 
     def load(self, state: State, with_schedules: bool) -> None:
@@ -100,7 +97,7 @@ class NamedStates:
                     own.copy_(values)
         if with_schedules:
             _load_states(self._schedulers, state.schedulers)
-            for group, rate in zip(self._groups, state.rates, strict=False):
+            for group, rate in zip(parameter_groups(self._optimizers), state.rates, strict=False):
                 if group["lr"] is not None:
                     set_rate(group, rate)
 
