@@ -222,7 +222,6 @@ class ScriptObserver:
         )
         self.training.division.has_privacy = self.has_privacy
         self.loaders.steps = self.training
-        self._merged_values = None
         world.report({"changed_after_merge": 0.0})
         if self._logs is not None and is_first:
             self._logs.on_first_step(self.training.is_catching_up)

@@ -155,9 +155,8 @@ class ScriptTraining:
             )
         self._chooser = chooser
         self._positions = chooser.positions
-        self._resumes_at = self.gossip.checkpoint_step
         if first_step is None:
-            self._positions.step = self._resumes_at
+            self._positions.step = self.gossip.checkpoint_step
         chooser.planned = planned or 0
         if self.gossip.keeps_in_step:
             self.gossip.wait_for_first_parts()
@@ -165,7 +164,7 @@ class ScriptTraining:
         # The script of a peer may have loaded a later checkpoint.
         claims = [each.part.claims for each in self._positions.peers.values() if not is_late]
         starts = [each[0].step for each in claims if each]
-        chooser.skips_to = max(chooser.skips_to, self._resumes_at, *starts)
+        chooser.skips_to = max(chooser.skips_to, self.gossip.checkpoint_step, *starts)
 
     # this worker's part
 
@@ -349,7 +348,7 @@ class ScriptTraining:
             self.on_pass_end(may_wait=True)
 
     def _advance_without_training(self, lead: int = 0) -> None:
-        step = max(self.step, self._resumes_at, lead)
+        step = max(self.step, self.gossip.checkpoint_step, lead)
         self.gossip.advance_without_training(step, takes_updates=not self.is_catching_up)
 
     def _follow_catching_up(self) -> None:

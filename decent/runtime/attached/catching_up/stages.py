@@ -72,7 +72,6 @@ class CatchUp:
         self._division = division
         self._states = states
         self._state: State | None = None  # to load at the goal
-        self._resumes_at = gossip.checkpoint_step
         self._answered: dict[int, Tenure] = {}  # each peer's latest request
         self._began = 0, 0.0  # the step and the time, after the latest wait
         self._lag = 0  # then
@@ -84,9 +83,9 @@ class CatchUp:
         step = self._positions.step
         front = self._positions.lead if is_late else self._chooser.skips_to
         stored = self._division.stored
-        if self._resumes_at > step:
+        if self._gossip.checkpoint_step > step:
             self._begin()
-            self._aim_at(stored.state or State(self._resumes_at, stored.rates))
+            self._aim_at(stored.state or State(self._gossip.checkpoint_step, stored.rates))
         elif front > step + 1:
             self._begin()
 
@@ -135,7 +134,7 @@ class CatchUp:
             self._states.load(self._state, with_schedules=True)
         self._division.exchange(at_once=True)
         is_near = self._front - positions.step <= positions.far
-        if self._state is not None and is_near and positions.step >= self._resumes_at:
+        if self._state is not None and is_near and positions.step >= self._gossip.checkpoint_step:
             self._arrive()
         elif (state := self._ask()) is not None or self._front > positions.step:
             self._aim_at(state)
