@@ -21,6 +21,7 @@ al., "Model Soups" (ICML 2022), Recipe 1.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -70,20 +71,13 @@ def gram_matrices(
     `forward(model, batch)` runs the model on each of the `batches`.
     """
     found: dict[str, Tensor] = {}
-    hooks = [
-        module.register_forward_pre_hook(
-            partial(_accumulate_gram_matrix, found, f"{name}.weight".lstrip("."))
-        )
-        for name, module in model.named_modules()
-        if isinstance(module, nn.Linear) or (isinstance(module, nn.Conv2d) and module.groups == 1)
-    ]
-    try:
-        with evaluation_mode(model):
-            for batch in batches:
-                forward(model, batch)
-    finally:
-        for hook in hooks:
-            hook.remove()
+    with ExitStack() as hooks, evaluation_mode(model):
+        for name, layer in model.named_modules():
+            if isinstance(layer, nn.Linear) or (isinstance(layer, nn.Conv2d) and layer.groups == 1):
+                accumulate = partial(_accumulate_gram_matrix, found, f"{name}.weight".lstrip("."))
+                hooks.enter_context(layer.register_forward_pre_hook(accumulate))
+        for batch in batches:
+            forward(model, batch)
     return found
 
 

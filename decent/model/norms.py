@@ -29,7 +29,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -85,24 +85,19 @@ def _measuring_statistics(model: nn.Module) -> Iterator[None]:
     The k-th batch gets momentum 1/k. torch's `momentum = None` means the same, but instance norm
     does not support it.
     """
-    momenta = {layer: layer.momentum for layer in layers_with_statistics(model)}
     calls = Counter[Any]()
 
     def set_momentum(layer: Any, _: Any) -> None:
         calls[layer] += 1
         layer.momentum = 1 / calls[layer]
 
-    hooks = [layer.register_forward_pre_hook(set_momentum) for layer in momenta]
-    for layer in momenta:
-        layer.reset_running_stats()
-        layer.training = True
-    try:
+    with ExitStack() as stack:
+        for layer in layers_with_statistics(model):
+            stack.enter_context(layer.register_forward_pre_hook(set_momentum))
+            stack.callback(setattr, layer, "momentum", layer.momentum)
+            layer.reset_running_stats()
+            layer.training = True
         yield
-    finally:
-        for hook in hooks:
-            hook.remove()
-        for layer, momentum in momenta.items():
-            layer.momentum = momentum
 
 
 # spectral norm
