@@ -159,11 +159,8 @@ def load(name: str, run_seed: int | None = None, /, **options: Any) -> Task:
 
     If the task has an option `seed` that is not given, it gets `run_seed`.
     """
-    reference = BUILT_IN.get(name, name)
-    if run_seed is not None and "seed" not in options and trust.is_import_path(reference):
-        maker = finder.load_object(reference, TaskError, "task")
-        if callable(maker) and "seed" in inspect.signature(maker).parameters:
-            options["seed"] = run_seed
+    if run_seed is not None and "seed" not in options and "seed" in option_names(name):
+        options["seed"] = run_seed
     found: Task = finder.make_by_name("task", name, BUILT_IN, options, TaskError, REQUIRED)
     return found
 
