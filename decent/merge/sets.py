@@ -19,8 +19,7 @@ MAX_IDS = 12
 
 def main_result(sets: Iterable[Iterable[int]]) -> list[int]:
     """Return the largest group of merged workers, whose model is the run's result; [] if none."""
-    found = [sorted(among) for among in sets]
-    return max(filter(None, found), key=lambda among: (len(among), [-i for i in among]), default=[])
+    return result_files(sets).get(MERGED, [])
 
 
 def result_file_name(among: Iterable[int]) -> str:
@@ -36,9 +35,8 @@ def result_file_name(among: Iterable[int]) -> str:
 def result_files(sets: Iterable[Iterable[int]]) -> dict[str, list[int]]:
     """Map the file name of each merged model to its workers, the largest group first."""
     distinct = {tuple(sorted(among)) for among in sets} - {()}
-    first = main_result(distinct)
-    others = sorted(distinct - {tuple(first)}, key=lambda among: (-len(among), among))
-    found = {MERGED: first} if first else {}
-    for among in others:
-        found[result_file_name(among)] = list(among)
+    found: dict[str, list[int]] = {}
+    for among in sorted(distinct, key=lambda among: (-len(among), among)):
+        name = result_file_name(among) if found else MERGED
+        found[name] = list(among)
     return found
