@@ -217,11 +217,13 @@ class _TensorMerger:
     ) -> None:
         self._models = models
         self._weights = weights
-        self._base = base
+        self._shares = np.array(weights) / sum(weights)
         self._joint = operator if isinstance(operator, Joint) else None
+        needs_base = self._joint is not None and self._joint.based
+        self._base = base if needs_base else None
         for model in [*models, *([] if base is None else [base])]:
             self._check_compatible(model)
-        if self._joint is not None and self._joint.based and base is None:
+        if needs_base and base is None:
             raise ModelError(
                 f"merge method {operator.name!r} needs a base, the model before fine-tuning",
                 remedy="give it with --base",
@@ -247,37 +249,43 @@ class _TensorMerger:
                 found.add(torch.stack(parts).double().numpy())
         return found
 
-    def _prepared_rows(self, joint: Joint, *names: str) -> NDArray[np.floating]:
-        """Flatten and preprocess the named tensors for the merge operator, one row per model.
+    def _prepared_rows(self, joint: Joint, name: str) -> NDArray[np.floating]:
+        """Flatten and preprocess a tensor for the merge operator, one row per model.
 
-        Random numbers depend on the last name. Rows are in single precision if the file is.
+        Random numbers depend on the name. Rows are in single precision if the file is.
         """
-        number = self._numbers[names[-1]]
-        base = self._base_values(*names)
-        single = len(names) == 1 and self.kinds[names[0]][0] in SINGLE
+        number = self._numbers[name]
+        base = self._base_values(name)
+        single = running_mean_of(name, self.kinds) is None and self.kinds[name][0] in SINGLE
         rows = [
             joint.prepare(vector - base, replica, number).astype(np.float32 if single else float)
-            for replica, vector in enumerate(self._values_by_model(names[-1], *names[:-1]))
+            for replica, vector in enumerate(self._values_by_model(name))
         ]
         return np.stack(rows)
 
-    def _base_values(self, *names: str) -> Vector | float:
-        """Return the named tensors of the base model as one vector; 0 if the merge uses no base."""
-        if self._base is None or self._joint is None or not self._joint.based:
-            return 0.0
-        return flatten_tensors({name: self._base.tensor(name) for name in names})
+    def _read(self, model: MergeInput, name: str) -> dict[str, Tensor]:
+        """Return a tensor by its name; a running variance comes after its running mean.
 
-    def _apply_operator(self, joint: Joint, *names: str) -> Vector:
-        """Merge the named tensors of all models with `joint`, and return one flat vector."""
-        shares = np.array(self._weights) / sum(self._weights)
-        blocks = column_blocks(self._prepared_rows(joint, *names))
-        combined = [joint.combine(block, shares, self._relations) for block in blocks]
-        merged: Vector = np.concatenate([np.empty(0), *combined]) + self._base_values(*names)
+        The variance of the pooled data depends on the means.
+        """
+        mean = running_mean_of(name, self.kinds)
+        names = [name] if mean is None else [mean, name]
+        return {each: model.tensor(each) for each in names}
+
+    def _base_values(self, name: str) -> Vector | float:
+        """Return a tensor of the base model as a vector; 0 if the merge uses no base."""
+        return 0.0 if self._base is None else flatten_tensors(self._read(self._base, name))
+
+    def _apply_operator(self, joint: Joint, name: str) -> Vector:
+        """Merge a tensor of all models with `joint`, and return one flat vector."""
+        blocks = column_blocks(self._prepared_rows(joint, name))
+        combined = [joint.combine(block, self._shares, self._relations) for block in blocks]
+        merged: Vector = np.concatenate([np.empty(0), *combined]) + self._base_values(name)
         return merged
 
     def parts(self, name: str) -> Iterator[Tensor]:
         """Yield the values of a merged tensor, some at a time, as flat tensors."""
-        if not self._is_elementwise(name) or (self._joint is not None and self._joint.based):
+        if not self._is_elementwise(name) or self._base is not None:
             yield self._merge_tensor(name).contiguous().reshape(-1)
             return
         flat = [model.tensor(name).reshape(-1) for model in self._models]
@@ -306,12 +314,11 @@ class _TensorMerger:
 
     def _merge_values(self, values: Sequence[Tensor]) -> Tensor:
         """Merge flat `values`, one tensor for each model, in double precision."""
-        shares = np.array(self._weights) / sum(self._weights)
         if self._joint is not None:
             rows = torch.stack([*values]).double().numpy()
-            return torch.from_numpy(self._joint.combine(rows, shares, self._relations))
+            return torch.from_numpy(self._joint.combine(rows, self._shares, self._relations))
         total = torch.zeros(len(values[0]), dtype=torch.float64)
-        for part, share in zip(values, shares.tolist(), strict=True):
+        for part, share in zip(values, self._shares.tolist(), strict=True):
             total.add_(part, alpha=share)
         return total
 
@@ -321,9 +328,6 @@ class _TensorMerger:
             return self._first_integer_tensor(name)
         if name in self._spectral:
             return self._spectral_vector(name)
-        mean = running_mean_of(name, self.kinds)
-        if mean is not None:  # the variance of the pooled data depends on the means
-            return self._average_tensor(name, mean)
         return self._average_tensor(name)
 
     def _first_integer_tensor(self, name: str) -> Tensor:
@@ -355,20 +359,18 @@ class _TensorMerger:
         new_u, new_v = leading_singular_vectors(self._average_tensor(norm.weight), dim, u)
         return (new_v if name == norm.v else new_u).to(u.dtype)
 
-    def _average_tensor(self, name: str, *related: str) -> Tensor:
+    def _average_tensor(self, name: str) -> Tensor:
         """Merge one tensor of all models, by the weighted mean or the chosen operator.
 
-        `related` are tensors on which it depends. Infinities stay if all have the same sign; with
-        both signs there is no mean, and ModelError is raised.
+        Infinities stay if all have the same sign; with both signs there is no mean, and ModelError
+        is raised.
         """
-        merged = {each: self._models[0].tensor(each).clone() for each in (*related, name)}
+        merged = {key: each.clone() for key, each in self._read(self._models[0], name).items()}
         with np.errstate(invalid="ignore"):
             if self._joint is not None:
-                restore_tensors(merged, self._apply_operator(self._joint, *related, name))
+                restore_tensors(merged, self._apply_operator(self._joint, name))
             else:
-                restore_tensors(
-                    merged, average(self._values_by_model(name, *related), self._weights)
-                )
+                restore_tensors(merged, average(self._values_by_model(name), self._weights))
         if np.isnan(flatten_tensors({name: merged[name]})).any():
             infinite = [
                 str(model.path)
@@ -384,10 +386,10 @@ class _TensorMerger:
             )
         return merged[name]
 
-    def _values_by_model(self, name: str, *related: str) -> Iterator[Vector]:
-        """Yield for each model its tensors `related` and `name`, concatenated into one vector."""
+    def _values_by_model(self, name: str) -> Iterator[Vector]:
+        """Yield for each model what `_read` returns, concatenated into one vector."""
         for model in self._models:
-            vector = flatten_tensors({each: model.tensor(each) for each in (*related, name)})
+            vector = flatten_tensors(self._read(model, name))
             if np.isnan(vector).any():
                 raise ModelError(
                     f"{model.path}: tensor {name} holds NaN", remedy="leave out this model"
