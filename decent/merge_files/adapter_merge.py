@@ -26,6 +26,7 @@ from torch import Tensor
 from decent.errors import ConfigError, ModelError
 from decent.merge_files.adapter_config import (
     MERGE_INTO_BASE,
+    SAVE_AGAIN,
     SCALING,
     AdapterConfig,
     with_targets_of_all,
@@ -114,8 +115,7 @@ class Adapter:
         groups = rank // b.shape[1] if b.dim() > 1 and b.numel() else 0
         if a.dim() < 2 or len(a) != rank or rank != groups * b.shape[1] or len(b) % groups:
             message = f"{layer.a} {[*a.shape]} and {layer.b} {[*b.shape]} are not of rank {rank}"
-            remedy = "save the adapter again with save_pretrained()"
-            raise ModelError(f"{self.model.path}: {message}", remedy=remedy)
+            raise ModelError(f"{self.model.path}: {message}", remedy=SAVE_AGAIN)
         scaled = b.flatten(1) * (self.scale(layer) or 1.0)
         pairs = zip(scaled.chunk(groups), a.flatten(1).chunk(groups), strict=True)
         return [LowRankUpdate(*pair) for pair in pairs]

@@ -53,10 +53,10 @@ def merge_folders(
     existed = out.exists()
     try:
         for module in ["", *modules]:
-            folders = [each / module if module else each for each in models]
+            folders = [each / module for each in models]
             if _has_weights(folders[0]) or not modules:
                 files = [*map(model_file, _require_subfolders(folders))]
-                start = base and model_file(base / module if module else base)
+                start = base and model_file(base / module)
                 target = out / module / file_name(files[0])
                 done.files[target] = merge(files, target, start)
             else:
