@@ -20,7 +20,7 @@ from decent.runtime.attached.gossip import AttachedGossip
 from decent.runtime.attached.hooks import override_unless_main
 from decent.runtime.attached.main_process import is_main
 from decent.runtime.attached.script import ScriptObserver
-from decent.runtime.shared.patching import patched_method, wrap_attribute
+from decent.runtime.shared.patching import patched_method, replace_attribute, wrap_attribute
 from decent.runtime.world import here
 
 ONE_PROCESS = {"strategy": "auto", "devices": 1, "num_nodes": 1, "sync_batchnorm": False}
@@ -32,7 +32,7 @@ def attach(script: ScriptObserver, module: ModuleType) -> None:
     """Observe each `Trainer`, `Tuner` or `Fabric` of this module."""
     if module.__name__.endswith(".tuning"):
         for name in ("lr_find", "scale_batch_size"):
-            wrap_attribute(module.Tuner, name, partial(_tune, script))
+            replace_attribute(module.Tuner, name, script.ignoring_steps())  # as a decorator
         return
     is_fabric = module.__name__.endswith(".fabric")
     kind = module.Fabric if is_fabric else module.Trainer
@@ -70,13 +70,6 @@ def _init_single_process(
 
 def _is_one_device(value: Any) -> bool:
     return isinstance(value, list | tuple) and len(value) == 1
-
-
-def _tune(
-    script: ScriptObserver, original: Callable[..., Any], *arguments: Any, **options: Any
-) -> Any:
-    with script.ignoring_steps():
-        return original(*arguments, **options)
 
 
 def _fit(
