@@ -77,19 +77,17 @@ class Gossip(EvaluationRecorder, Callback):
                 self.gossip.plan(int(planned))
             self.gossip.catch_up()
         if not self._loops_restored:
-            self._set_loop_counters(trainer, planned)
+            self._set_loop_counters(trainer)
         self._steps = trainer.global_step
 
-    def _set_loop_counters(self, trainer: Trainer, planned: float) -> None:
+    def _set_loop_counters(self, trainer: Trainer) -> None:
         """Set Lightning's step and epoch counters to the run's step, when no checkpoint does."""
         assert self.gossip is not None
         steps = self.gossip.steps
         loop = trainer.fit_loop.epoch_loop
         loop.automatic_optimization.optim_progress.optimizer.step.total.completed = steps
         loop.manual_optimization.optim_step_progress.total.completed = steps
-        if not 0 < planned < math.inf:
-            return
-        if trainer.num_training_batches < math.inf:
+        if self._planned < math.inf and trainer.num_training_batches < math.inf:
             in_epoch = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
             skip_epochs(trainer, steps // in_epoch)
 
