@@ -15,14 +15,16 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from html import escape
-from io import BytesIO
 from pathlib import Path
 
+import numpy as np
+import torch
 from PIL import Image
+from torch import Tensor
 
 from decent.experts.folder import manifest
 from decent.experts.model.records import ROUTER, SINGLE_MODELS, expert_name, is_trained
-from decent.experts.output.picture_grid import GAP, SEEN
+from decent.experts.output.picture_grid import GAP, SEEN, grid_as_png
 from decent.files.writing import folder_lock, write_atomic
 
 FOLDER = "previews"
@@ -104,22 +106,11 @@ def _combine_grids(
     if not any(shares):
         return None
     counts = divide_by_shares(IMAGES, shares)
-    cells: list[Image.Image] = []
+    images: list[Tensor] = []
     for grid, count in zip(grids, counts, strict=True):
         if grid is not None and count:
-            with Image.open(grid) as picture:
-                cells += _images_in_grid(picture, shape)[:count]
-    across = math.ceil(math.sqrt(len(cells)))
-    width, height = cells[0].size
-    gap = GAP * math.ceil(SEEN / shape[-2])
-    down = math.ceil(len(cells) / across)
-    size = (across * (width + gap) - gap, down * (height + gap) - gap)
-    whole = Image.new(cells[0].mode, size, "white")
-    for number, cell in enumerate(cells):
-        whole.paste(cell, (number % across * (width + gap), number // across * (height + gap)))
-    data = BytesIO()
-    whole.save(data, format="PNG")
-    return data.getvalue()
+            images += _images_in_grid(grid, shape)[:count]
+    return grid_as_png(torch.stack(images))
 
 
 def divide_by_shares(count: int, shares: Sequence[float]) -> list[int]:
@@ -132,16 +123,17 @@ def divide_by_shares(count: int, shares: Sequence[float]) -> list[int]:
     return parts
 
 
-def _images_in_grid(grid: Image.Image, shape: Sequence[int]) -> list[Image.Image]:
-    """Cut a preview grid back into its images. `shape` is the shape of one sample."""
-    scale = math.ceil(SEEN / shape[-2])
-    height = shape[-2] * scale
-    width = shape[-1] * scale
-    gap = GAP * scale
+def _images_in_grid(grid: Path, shape: Sequence[int]) -> list[Tensor]:
+    """Cut a preview grid back into its images in [−1, 1]. `shape` is the shape of one sample."""
+    height, width = shape[-2:]
+    scale = math.ceil(SEEN / height)
+    with Image.open(grid) as picture:
+        pixels = np.atleast_3d(np.array(picture))[::scale, ::scale]
+    page = torch.from_numpy(pixels).permute(2, 0, 1) / 127.5 - 1
     return [
-        grid.crop((left, top, left + width, top + height))
-        for top in range(0, grid.height, height + gap)
-        for left in range(0, grid.width, width + gap)
+        page[:, top : top + height, left : left + width]
+        for top in range(0, page.shape[1], height + GAP)
+        for left in range(0, page.shape[2], width + GAP)
     ]
 
 
