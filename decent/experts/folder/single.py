@@ -8,8 +8,7 @@ from torch import nn
 
 from decent.errors import ModelError
 from decent.experts.folder import store
-from decent.experts.model.flow import AsVelocity
-from decent.experts.model.records import Prediction
+from decent.experts.folder.store import as_velocity as as_velocity
 
 COMMANDS = {store.DENSE: "train --dense", store.STUDENT: "distil"}
 """the command of `decent experts` that trains each of them"""
@@ -24,11 +23,6 @@ def open_single_model(folder: Path, name: str, device: str = "cpu") -> nn.Module
     check_trained(folder, name)
     module, record = store.load(folder / name, device)
     return as_velocity(module, record.prediction)
-
-
-def as_velocity(module: nn.Module, prediction: Prediction) -> nn.Module:
-    """Wrap a network that predicts noise, data or v so that it returns flow-matching velocities."""
-    return module if prediction == Prediction() else AsVelocity(module, prediction)
 
 
 def check_trained(folder: Path, name: str) -> None:

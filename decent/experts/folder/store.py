@@ -253,19 +253,14 @@ def open_pipeline(folder: Path, device: str = "cpu", lazy: bool = False) -> Pipe
         _check_network_fits(
             folder, name, found, encoder, divided, next(iter(records.values())).classes
         )
-    loaders: list[Callable[[], nn.Module]] = [
-        partial(
-            _load_as_velocity,
-            folder / name,
-            device,
-            records[name].digest if name in records else None,
-        )
-        for name in names
-    ]
+    experts: Sequence[Model]
+    if lazy:
+        loaders = [partial(_load_as_velocity, folder / name, device, records) for name in names]
+        experts = lazily(loaders, device=device)
+    else:
+        experts = _load_experts(folder, names, records, device)
     return Pipeline(
-        experts=lazily(loaders, device=device)
-        if lazy
-        else _load_experts(folder, names, records, device),
+        experts=experts,
         router=load(folder / ROUTER, device)[0] if ROUTER in records else None,
         manifest=divided,
         settings=settings.read_settings(folder),
@@ -286,7 +281,10 @@ def _load_experts(
             modules.append(_with_adapters(modules[0], folder / name, own))
         else:
             modules.append(load(folder / name, device, own.digest)[0])
-    return [_as_velocity(each, records[name]) for each, name in zip(modules, names, strict=True)]
+    return [
+        as_velocity(each, records[name].prediction)
+        for each, name in zip(modules, names, strict=True)
+    ]
 
 
 def _with_adapters(module: nn.Module, folder: Path, found: NetworkRecord) -> nn.Module:
@@ -301,13 +299,15 @@ def _with_adapters(module: nn.Module, folder: Path, found: NetworkRecord) -> nn.
     return made
 
 
-def _load_as_velocity(folder: Path, device: str, digest: str | None) -> nn.Module:
-    return _as_velocity(*load(folder, device, digest))
+def _load_as_velocity(folder: Path, device: str, records: dict[str, NetworkRecord]) -> nn.Module:
+    digest = records[folder.name].digest if folder.name in records else None
+    module, found = load(folder, device, digest)
+    return as_velocity(module, found.prediction)
 
 
-def _as_velocity(module: nn.Module, found: NetworkRecord) -> nn.Module:
-    """Wrap an expert, if needed, so that it returns flow-matching velocities."""
-    return module if found.prediction == Prediction() else AsVelocity(module, found.prediction)
+def as_velocity(module: nn.Module, prediction: Prediction) -> nn.Module:
+    """Wrap a network that predicts noise, data or v so that it returns flow-matching velocities."""
+    return module if prediction == Prediction() else AsVelocity(module, prediction)
 
 
 def _check_network_fits(
