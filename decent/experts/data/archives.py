@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import tarfile
 import zipfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -83,7 +83,7 @@ def _images_in_tars(shards: Sequence[Path], tell: Tell) -> Iterator[ImageFile]:
                 yield ImageFile(name, read(), *images[name][1:])
 
 
-def _archive_files(shard: Path) -> Iterator[tuple[str, partial[bytes]]]:
+def _archive_files(shard: Path) -> Iterator[tuple[str, Callable[[], bytes]]]:
     """Yield the path of each file in `shard`, as SHARD/NAME, and a function that reads the file.
 
     Raises ValueError if the tar file is incomplete.
@@ -91,16 +91,10 @@ def _archive_files(shard: Path) -> Iterator[tuple[str, partial[bytes]]]:
     with tarfile.open(shard) as tar:
         for member in tar:
             if member.isfile():
-                yield (
-                    f"{shard.name}/{standard_path(member.name)}",
-                    partial(_read_tar_member, tar, member),
-                )
+                file = tar.extractfile(member)
+                assert file is not None
+                yield f"{shard.name}/{standard_path(member.name)}", file.read
         assert tar.fileobj is not None
         tar.fileobj.seek(tar.offset)
         if len(tar.fileobj.read(BLOCK)) < BLOCK:  # tarfile takes a cut file for a complete one
             raise ValueError("unexpected end of data")
-
-
-def _read_tar_member(tar: tarfile.TarFile, member: tarfile.TarInfo) -> bytes:
-    content = tar.extractfile(member)
-    return b"" if content is None else content.read()
