@@ -20,8 +20,8 @@ from functools import partial
 from io import BytesIO
 from itertools import islice
 from pathlib import Path
-from tempfile import TemporaryDirectory
-from typing import Any, NamedTuple, NoReturn
+from tempfile import TemporaryFile
+from typing import IO, Any, NamedTuple, NoReturn
 
 import numpy as np
 from numpy.typing import NDArray
@@ -91,17 +91,15 @@ def write_image_archive(
         raise TaskError(f"data.options.size = {size} is not a number of pixels")
     out.parent.mkdir(parents=True, exist_ok=True)
     shape: tuple[int, ...] = ()
-    with TemporaryDirectory(dir=out.parent, prefix=".images-") as scratch:
-        with (
-            _DecodedSplit(Path(scratch) / "train") as train,
-            _DecodedSplit(Path(scratch) / "test") as test,
-        ):
-            for item, image in decode_all(items, source, size, tell):
-                if not shape:
-                    shape = image.shape
-                    begin(shape)
-                _check_image(item, image.shape, shape, captions)
-                (test if item.test else train).add(item, image)
+    with TemporaryFile(dir=out.parent) as train_file, TemporaryFile(dir=out.parent) as test_file:
+        train = _DecodedSplit(train_file)
+        test = _DecodedSplit(test_file)
+        for item, image in decode_all(items, source, size, tell):
+            if not shape:
+                shape = image.shape
+                begin(shape)
+            _check_image(item, image.shape, shape, captions)
+            (test if item.test else train).add(item, image)
         arrays = {"x": train.pixels(shape), **_label_arrays(train.items, test.items)}
         if test.items:
             arrays["test_x"] = test.pixels(shape)
@@ -112,18 +110,11 @@ def write_image_archive(
 
 
 class _DecodedSplit:
-    """The decoded images of the training or test split. Their pixels are in the file `path`."""
+    """The decoded images of the training or test split. Their pixels are in `file`."""
 
-    def __init__(self, path: Path) -> None:
-        self._path = path
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
         self.items: list[ImageFile] = []
-
-    def __enter__(self) -> _DecodedSplit:
-        self._file = self._path.open("wb")
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self._file.close()
 
     def add(self, item: ImageFile, image: Image) -> None:
         self.items.append(item._replace(file=b""))
@@ -131,7 +122,8 @@ class _DecodedSplit:
 
     def pixels(self, shape: tuple[int, ...]) -> NDArray[np.uint8]:
         """Return all images [n, *shape], mapped into memory."""
-        return np.memmap(self._path, np.uint8, "r", shape=(len(self.items), *shape))
+        self._file.flush()
+        return np.memmap(self._file, np.uint8, "r", shape=(len(self.items), *shape))
 
 
 def describe_skipped(skipped: dict[str, str], count: int) -> str:
