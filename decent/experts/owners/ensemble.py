@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path, PureWindowsPath
@@ -129,8 +129,7 @@ def combine_experts(
             if path != folder / EXPERTS / name:
                 path = _copy_expert(path, new / EXPERTS / name, base)
             if len(experts) > 1:
-                show = partial(_report_progress, tell, name)
-                examples.append(_router_examples(mixture, number, path, lesson, show))
+                examples.append(_router_examples(mixture, number, path, lesson, tell))
         router = train_router(base, examples, lesson.steps, tell) if examples else None
         digest = ""
         if router is not None:
@@ -227,16 +226,12 @@ def _copy_expert(path: Path, target: Path, base: BasePipeline) -> Path:
     return target
 
 
-def _report_progress(tell: Tell, name: str, done: int, total: int) -> None:
-    tell(f"{name} draws examples for the router: {done} of {total}")
-
-
 def _router_examples(
     mixture: Mixture,
     expert: int,
     folder: Path,
     lesson: RouterTrainingOptions,
-    show: Callable[[int, int], None],
+    tell: Tell,
 ) -> RouterExamples:
     """Return an expert's cached samples for training the router. Generate them if too few exist."""
     file = folder / EXAMPLES
@@ -246,6 +241,7 @@ def _router_examples(
         if len(stored.latents) >= lesson.examples:
             return stored
     base = mixture.base
+    name = mixture.names[expert]
     captions = adapters.read_card(folder).captions or [""]
     size = PictureSize(base.native_side_px, base.native_side_px)
     at_once = min(batch_size(size), -(-lesson.examples // len(captions)))
@@ -253,7 +249,7 @@ def _router_examples(
     latents = []
     vectors = []
     for number, done in enumerate(range(0, lesson.examples, at_once)):
-        show(done, lesson.examples)
+        tell(f"{name} draws examples for the router: {done} of {lesson.examples}")
         caption = captions[number % len(captions)]
         count = min(at_once, lesson.examples - done)
         options: Any = {"steps": lesson.drawing_steps, "ddim": not base.is_flow, "decoded": False}
