@@ -180,11 +180,8 @@ class Partition:
         Captions are read only when they are used: a thousand may have gigabytes.
         """
         own = torch.from_numpy(self.manifest.clusters()[indices])
-        conditions: Any = self.labels(indices[:1])
-        if self.manifest.text:
-            conditions = self.lazy_labels(indices, draw=False)
-        elif conditions is not None:
-            conditions = self.labels(indices)
+        read = self.lazy_labels if self.manifest.text else self.labels
+        conditions = read(indices, draw=False)
         return self.latents(indices), conditions, own
 
     def assign(self, x: Tensor, labels: Tensor | None = None) -> Tensor | None:
@@ -305,13 +302,12 @@ def partition(
         _, width, pooled = text_encoder.sizes
         record = CaptionsRecord(data.digest, text_digest, width=width, pooled=pooled)
         write_captions(folder, data.texts, text_encoder.encode, record, tell)
-        lengths = CaptionEmbeddings(folder, text_digest).lengths()
-        warn_of_long_captions(lengths, text_encoder.longest, tell)
+        captions = CaptionEmbeddings(folder, text_digest)
+        warn_of_long_captions(captions.lengths(), text_encoder.longest, tell)
         if isinstance(text_encoder, texts.PipelineEncoder) and pretrained.is_pretrained(
             settings.expert.start
         ):
-            empty = text_encoder.empty_caption(CaptionEmbeddings(folder, text_digest).sizes)
-            pretrained.save_empty_caption(folder, empty)
+            pretrained.save_empty_caption(folder, text_encoder.empty_caption(captions.sizes))
         text_encoder = None  # which may be larger than the rest
     latents = write_latents(settings, data, encoder, saved.digest, folder, tell)
     arrays = _divide_samples(settings, data, encoder, latents, folder, tell)
