@@ -50,12 +50,10 @@ def partition(
       decent experts partition digits -o ensemble --set partition.experts=4
       decent experts partition photos -o ensemble --set data.options.size=32
     """
-    from decent import observe
     from decent.experts.folder import partition as dividing
     from decent.experts.model import settings as reading
     from decent.experts.output import tables
     from decent.model.devices import find_device
-    from decent.observe.console import make_console
 
     if device is not None:
         find_device(device)
@@ -64,13 +62,12 @@ def partition(
     if is_ensemble:
         reading.read_settings(former)  # raises if it names code that the user has not allowed
     chosen = reading.load(source, settings)
-    console = make_console(stderr=True)
     continues = out is not None and dividing.has_reusable_results(out, chosen)
     with new_folder(out, f"experts-{Path(source).stem}", continues) as folder:
         if is_ensemble:
             dividing.reuse_results(folder.path, former, chosen)
         try:
-            with observe.progress_line(console) as tell:
+            with owners.progress_on_stderr() as tell:
                 manifest = dividing.partition(chosen, folder.path, tell, device)
                 _report_kept_variance(folder.path, chosen, tell)
         except BaseException:
@@ -477,12 +474,10 @@ def evaluate(
       decent experts evaluate ensemble --drawn 5000 --features transformers:facebook/dinov2-small
       decent experts evaluate ensemble --images held-out
     """
-    from decent import observe
     from decent.experts.encoding import latent
     from decent.experts.output import tables
     from decent.experts.owners.ensemble import is_owners_folder
     from decent.experts.training.evaluation import COUNT, evaluate
-    from decent.observe.console import make_console
 
     if is_owners_folder(folder):
         unused = {"drawn": drawn or None, "features": features, "bits": bits}
@@ -495,7 +490,7 @@ def evaluate(
         if drawn == 0:
             raise click.UsageError("--features needs samples: leave out --drawn 0")
         latent.check_features(features, "--features")
-    with observe.progress_line(make_console(stderr=True)) as tell:
+    with owners.progress_on_stderr() as tell:
         report = evaluate(
             folder, strategies, count or COUNT, device, bits or 0, drawn, features or "", tell
         )

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import re
 import warnings
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -28,6 +30,14 @@ precision_option = click.option(
     help="Precision of the pretrained model. 4bit needs bitsandbytes.  "
     "[bfloat16 on a GPU that has it, else float32]",
 )
+
+
+def progress_on_stderr() -> AbstractContextManager[Callable[..., None]]:
+    """Return a context with a function that shows the progress of a command."""
+    from decent.observe.console import make_console
+    from decent.observe.live import progress_line
+
+    return progress_line(make_console(stderr=True))
 
 
 def _load_base(name: str, device: str | None, precision: str | None) -> BasePipeline:
@@ -109,11 +119,9 @@ def learn(
     \b
       decent experts learn photos --base google/ddpm-cifar10-32 -o anna
     """
-    from decent import observe
     from decent.experts.owners import learning
     from decent.experts.owners.snapshots import is_unfinished
     from decent.files.outputs import check_folder, explaining_write_errors
-    from decent.observe.console import make_console
 
     check_folder(out, replace=os.path.isdir(out) and is_unfinished(out))
     _check_pictures(pictures)
@@ -121,7 +129,7 @@ def learn(
     lesson = learning.LoraTrainingOptions(
         lr=lr or (1e-4 if model.has_text else 3e-3), side=size or 0, **given
     )
-    with observe.progress_line(make_console(stderr=True)) as tell, explaining_write_errors(out):
+    with progress_on_stderr() as tell, explaining_write_errors(out):
         learning.train_lora_expert(pictures, model, out, lesson, tell)
     quickly = "" if model.has_text else " --method ddim --steps 20"
     click.echo(
@@ -159,17 +167,15 @@ def combine(
       decent experts combine anna ben carl -o ensemble
       decent experts combine dora --remove ben -o ensemble
     """
-    from decent import observe
     from decent.experts.owners import adapters, ensemble
     from decent.files.outputs import new_folder
-    from decent.observe.console import make_console
 
     is_begun = os.path.isfile(out / ensemble.FILE) or os.path.isdir(out / ensemble.NEW)
     with new_folder(out, "", continues=is_begun) as folder:
         for each in experts:
             adapters.find_weights(each)
         model = _load_base(base or ensemble.name_of_base(out, experts), device, precision)
-        with observe.progress_line(make_console(stderr=True)) as tell:
+        with progress_on_stderr() as tell:
             lesson = ensemble.RouterTrainingOptions(examples)
             mixture = ensemble.combine_experts(out, model, experts, remove, lesson, tell)
         folder.keep = True
@@ -195,9 +201,7 @@ def evaluate_owners(
     folder: Path, strategies: tuple[str, ...], count: int, device: str, given: dict[str, Any]
 ) -> dict[str, Any]:
     """Return the report of `decent experts evaluate` on a folder of LoRA experts."""
-    from decent import observe
     from decent.experts.owners import ensemble, evaluation
-    from decent.observe.console import make_console
 
     images = given["images"]
     if images is None:
@@ -209,7 +213,7 @@ def evaluate_owners(
     name = given["base"] or ensemble.name_of_base(folder)
     base = _load_base(name, chosen_device(device), given["precision"])
     mixture = ensemble.open_mixture(folder, base)
-    with observe.progress_line(make_console(stderr=True)) as tell:
+    with progress_on_stderr() as tell:
         return evaluation.evaluate_mixture(mixture, images, strategies, count, tell)
 
 
@@ -228,11 +232,9 @@ def export_owners(folder: Path, out: Path, given: dict[str, Any]) -> None:
 
 def sample_owners(folder: Path, out: str, count: int, seed: int, given: dict[str, Any]) -> None:
     """Run `decent experts sample` on a folder of LoRA experts. `given` has the other options."""
-    from decent import observe
     from decent.experts.output import image_files, picture_grid
     from decent.experts.owners import drawing, ensemble
     from decent.experts.owners.mixture import STRATEGY
-    from decent.observe.console import make_console
 
     in_folder = image_files.is_folder(out)
     if not in_folder:
@@ -259,7 +261,7 @@ def sample_owners(folder: Path, out: str, count: int, seed: int, given: dict[str
     }
     kept = []
     names = []
-    with observe.progress_line(make_console(stderr=True)) as tell:
+    with progress_on_stderr() as tell:
         for batch in drawing.draw_batches(mixture, how, count, at_once, seed, tell, **chosen):
             names += batch.experts
             if files is None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -219,12 +220,8 @@ def _conditions_of_samples(
 
 def _write_images(drawing: SamplingJob, out: Path, count: int, batch: int | None) -> None:
     """Write single images to the folder `out`, except those that are there already."""
-    import time
-
-    from decent import observe
     from decent.experts.model.records import SINGLE_MODELS
     from decent.experts.output.image_files import ImageFolder, batch_size
-    from decent.observe.console import make_console
     from decent.runtime.shared.waiting import format_duration
 
     pipeline = drawing.pipeline
@@ -242,7 +239,7 @@ def _write_images(drawing: SamplingJob, out: Path, count: int, batch: int | None
     missing = images.missing(count)
     size = batch or batch_size(pipeline.latent.shape)
     begun_s = time.perf_counter()
-    with observe.progress_line(make_console(stderr=True)) as tell:
+    with owners.progress_on_stderr() as tell:
         for start in range(0, len(missing), size):
             numbers = missing[start : start + size]
 
@@ -266,19 +263,15 @@ def _write_file(
     drawing: SamplingJob, folder: Path, out: Path, count: int, batch: int | None, report: bool
 ) -> None:
     """Write all samples to the file `out`, and a report next to it if it is wanted."""
-    import time
-
-    from decent import observe
     from decent.experts.model.ensemble import Ensemble
     from decent.experts.output import picture_grid, samples_page
     from decent.experts.output.usage import ExpertUsage
     from decent.files.writing import write_atomic
-    from decent.observe.console import make_console
     from decent.runtime.shared.waiting import format_duration
 
     pipeline = drawing.pipeline
     start_s = time.perf_counter()
-    with observe.progress_line(make_console(stderr=True)) as tell:
+    with owners.progress_on_stderr() as tell:
 
         def show_progress(done: int, total: int) -> None:
             left_s = (time.perf_counter() - start_s) * (total - done) / max(1, done)
