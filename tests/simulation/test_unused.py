@@ -117,7 +117,7 @@ CHANGES = [
     Change("merge.of=rest", f"{NEURAL} topology=line merge=weighted"),
     Change("merge.norm_statistics=local", NEURAL),
     Change("merge.buffers=local", NEURAL),
-    Change("merge.alone=true", f"{FAR} runtime.start_s=0.1"),
+    Change("merge.alone=true", f"{FAR} runtime.start_s=0.1 workers=2"),
     Change("merge.base=true"),
     Change("merge.density=0.9", "merge=ties"),
     Change("work.shared=true", f"{STRAGGLERS} work.shared=false"),
