@@ -117,7 +117,7 @@ class WorkerProcess:
         log = self.folder.log
         error_type, text = self.status.get("error") or ("", describe_last_output(log))
         if code < 0:
-            name = signal.Signals(-code).name
+            name = {each.value: each.name for each in signal.Signals}.get(-code, "unnamed")
             how = f"killed by signal {-code} ({name})"
             if name in CRASHES or "error" in self.status:
                 how += f": {text} (see {log})"

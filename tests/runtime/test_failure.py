@@ -97,3 +97,4 @@ def test_only_a_crash_quotes_the_log_of_a_script_without_an_error(tmp_path: Path
     process = after_running(CATCH.format("1 / 0", "sys.exit(0)"), tmp_path)
     assert '(SIGSEGV): its last output was "nanobind' in process.exit_reason(-signal.SIGSEGV).text
     assert process.exit_reason(-signal.SIGKILL).text == "killed by signal 9 (SIGKILL)"
+    assert process.exit_reason(-40).text == "killed by signal 40 (unnamed)"
