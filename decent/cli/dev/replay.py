@@ -52,15 +52,14 @@ def replay(run: Path, worker: int, until: str | None, out: Path | None) -> None:
     if out is not None and until is None:
         final = f"{run}/workers/{worker}"
         raise click.UsageError(f"-o needs --until. The model at the end is in {final}")
-    from decent.observe.console import make_console
-
-    # Before torch is imported: one thread, as in the run, adds numbers in the same order.
+    # Before numpy is imported: one thread, as in the run, adds numbers in the same order.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     from decent import config as configs
     from decent import observe
     from decent.files.outputs import check_file, explaining_write_errors
     from decent.files.run_folder import RunFolder
     from decent.launcher import resume
+    from decent.observe.console import make_console
     from decent.observe.traces import check_run_folder
 
     if out is not None:
