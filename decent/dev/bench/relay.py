@@ -117,7 +117,8 @@ def _connect_to_relay(place: Place, request: str) -> socket.socket:
     connection.sendall(GREETING + b"\n")
     nonce = _read_line(connection).split()[0]
     connection.sendall(f"{request} {NAME} {sign_request(TOKEN, nonce, request, NAME)}\n".encode())
-    assert _read_line(connection) == "go"
+    answer = _read_line(connection)
+    assert answer == "go"
     return connection
 
 

@@ -4,8 +4,7 @@
                 handles one event at a time, as published code does, with autograd and a matrix
                 exponential for each event.
     training    A gradient step of 1,024 workers on digits. The other programs train one model on
-    the
-                same number of samples: all of them in one batch, or one worker's batch at a time.
+                as many samples: all of them in one batch, or one worker's batch at a time.
     growth      the time of an event as the number of workers grows, if asked for
     simulators  instead of all these, if asked for: whole runs of `network`, `ideal` and `dpsgd` on
                 a ring, next to a plain loop of D-PSGD with torch.func.vmap, each in a new process

@@ -28,7 +28,7 @@ class Watchdog:
         self._progress: dict[int, tuple[Any, float]] = {}  # worker → its progress, and since when
 
     def check(self, statuses: Sequence[Status], now_s: float) -> None:
-        """Raise Hang if these statuses have not changed for too long."""
+        """Raise RunStalled if these statuses have not changed for too long."""
         if self._start_s is None:
             self._start_s = now_s
         for each in statuses:
