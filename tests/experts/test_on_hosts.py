@@ -266,7 +266,8 @@ def test_hosts_get_latents_and_no_pictures_and_changed_pictures_are_noticed(star
     assert start("a").wait() == 0, LOG.read_text()
     assert "sending the labels" in LOG.read_text()
     assert "sending the data" not in LOG.read_text()
-    assert decent("experts", "run", "job.toml", "--set", "sampling.steps=3").exit_code == 0
+    assert decent("experts", "run", "job.toml", "--set", "sampling.shift=3").exit_code == 0
+    assert settings.read_settings(OUT).sampling.shift == 3
     shutil.copy("photos/0/0.bmp", "photos/1/1.bmp")
     assert "photos have changed" in " ".join(decent("experts", "run", "job.toml").stderr.split())
 

@@ -24,8 +24,8 @@ from decent.launcher.resume import flatten_settings
 from decent.model.devices import find_devices
 from decent.observe.console import make_console
 
-COMPLETED = "sampling.shift", "expert.start"
-"""Partitioning may store other values for these."""
+COMPLETED = ("expert.start",)
+"""The ensemble may name its own copy of that model."""
 
 
 def check_machines(hosts: str | None, device: str, rendezvous: str | None) -> list[Host]:
@@ -49,6 +49,8 @@ def check_same_job(folder: Path, source: str, overrides: Sequence[str]) -> None:
     It takes over new settings for drawing samples.
     """
     stored, asked = reading.read_settings(folder), reading.load(source, overrides)
+    if asked.sampling.shift == 1:  # the default, which a pretrained model replaces by its own
+        asked = replace(asked, sampling=replace(asked.sampling, shift=stored.sampling.shift))
     old, new = (dict(flatten_settings(msgspec.to_builtins(each))) for each in (stored, asked))
     changed = [key for key in sorted({*old, *new} - {*COMPLETED}) if old.get(key) != new.get(key)]
     for key in changed:
@@ -65,8 +67,7 @@ def check_same_job(folder: Path, source: str, overrides: Sequence[str]) -> None:
             "restore or rename them",
         )
     if changed:
-        sampling = replace(asked.sampling, shift=stored.sampling.shift)
-        reading.write(replace(stored, sampling=sampling), folder)
+        reading.write(replace(stored, sampling=asked.sampling), folder)
         (folder / "samples.png").unlink(missing_ok=True)
 
 
