@@ -389,7 +389,7 @@ def find_source_images(
     path = Path(source).expanduser()
     if source.startswith(hub.PREFIX) or (path.is_dir() and hub.is_data_set(path)):
         own = {name: options.pop(name) for name in hub.OPTIONS if name in options}
-        return hub.read_data_set(source.removeprefix(hub.PREFIX), **own)
+        return hub.read_data_set(os.path.expanduser(source.removeprefix(hub.PREFIX)), **own)
     if source in sources.BUILT_IN:
         return None
     if path.is_file():
