@@ -7,7 +7,7 @@ import os
 import shlex
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, chdir, closing, suppress
+from contextlib import ExitStack, chdir, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -262,7 +262,7 @@ def _find_latest_run(
     from decent.launcher.friends import folders, join
 
     code = folders.latest_run_of_invitation(code, out)
-    with _progress_display() as tell:
+    with options.progress_on_stderr() as tell:
         try:
             earlier = _earlier_folder(code, out)
             return code, _find_run(code, network, earlier, tell), earlier
@@ -290,13 +290,6 @@ def _is_inviter_in_local_network(found: FoundRun) -> bool:
             if f"{host}:{port}" in addresses and is_in_local_network(host):
                 return True
     return False
-
-
-def _progress_display() -> AbstractContextManager[Callable[..., None]]:
-    from decent.observe.console import make_console
-    from decent.observe.live import progress_line
-
-    return progress_line(make_console(stderr=True))
 
 
 def _find_run(
@@ -384,7 +377,7 @@ def _restart_in_environment(
     from decent.system import shell
 
     if not environment.exists:
-        with _progress_display() as tell:
+        with options.progress_on_stderr() as tell:
             for warning in environment.install(tell):
                 click.echo(f"decent: warning: {make_printable(warning)}", err=True)
     shell.exec_command([str(environment.python), "-P", "-m", *command], {AGREED: agreed})
@@ -393,7 +386,7 @@ def _restart_in_environment(
 def _receive_files(workplace: GuestFolders) -> None:
     from decent.launcher.friends.data import format_size
 
-    with _progress_display() as tell:
+    with options.progress_on_stderr() as tell:
         workplace.place_files(tell)
     if workplace.shipments:
         received = format_size(workplace.download.received)

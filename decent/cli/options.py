@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property
@@ -205,6 +206,14 @@ def print_result(result: Any, as_json: bool, soft_wrap: bool = False) -> None:
         click.echo(json.dumps(result, indent=2, allow_nan=False))
     else:
         make_console(soft_wrap=soft_wrap).print(result)
+
+
+def progress_on_stderr() -> AbstractContextManager[Callable[..., None]]:
+    """Return a context with a function that shows the progress of a command."""
+    from decent.observe.console import make_console
+    from decent.observe.live import progress_line
+
+    return progress_line(make_console(stderr=True))
 
 
 def option_group(*options: Any) -> Callable[[Command], Command]:

@@ -40,7 +40,6 @@ def reproduce(
       decent dev reproduce --list
       decent dev reproduce dadao-star --fast
     """
-    from decent import observe
     from decent.dev import reproduce as experiments
     from decent.observe.console import make_console
 
@@ -51,7 +50,7 @@ def reproduce(
         raise click.UsageError("give the name of an experiment; --list shows all")
     experiment = experiments.find_experiment(name)
     last = "", 0
-    with observe.progress_line(make_console(stderr=True)) as tell:
+    with options.progress_on_stderr() as tell:
 
         def progress(now: str, share: float) -> None:
             nonlocal last

@@ -67,7 +67,7 @@ def partition(
         if is_ensemble:
             dividing.reuse_results(folder.path, former, chosen)
         try:
-            with owners.progress_on_stderr() as tell:
+            with options.progress_on_stderr() as tell:
                 manifest = dividing.partition(chosen, folder.path, tell, device)
                 _report_kept_variance(folder.path, chosen, tell)
         except BaseException:
@@ -490,7 +490,7 @@ def evaluate(
         if drawn == 0:
             raise click.UsageError("--features needs samples: leave out --drawn 0")
         latent.check_features(features, "--features")
-    with owners.progress_on_stderr() as tell:
+    with options.progress_on_stderr() as tell:
         report = evaluate(
             folder, strategies, count or COUNT, device, bits or 0, drawn, features or "", tell
         )

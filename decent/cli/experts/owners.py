@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import re
 import warnings
-from collections.abc import Callable
-from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -30,14 +28,6 @@ precision_option = click.option(
     help="Precision of the pretrained model. 4bit needs bitsandbytes.  "
     "[bfloat16 on a GPU that has it, else float32]",
 )
-
-
-def progress_on_stderr() -> AbstractContextManager[Callable[..., None]]:
-    """Return a context with a function that shows the progress of a command."""
-    from decent.observe.console import make_console
-    from decent.observe.live import progress_line
-
-    return progress_line(make_console(stderr=True))
 
 
 def _load_base(name: str, device: str | None, precision: str | None) -> BasePipeline:
@@ -129,7 +119,7 @@ def learn(
     lesson = learning.LoraTrainingOptions(
         lr=lr or (1e-4 if model.has_text else 3e-3), side=size or 0, **given
     )
-    with progress_on_stderr() as tell, explaining_write_errors(out):
+    with options.progress_on_stderr() as tell, explaining_write_errors(out):
         learning.train_lora_expert(pictures, model, out, lesson, tell)
     quickly = "" if model.has_text else " --method ddim --steps 20"
     click.echo(
@@ -175,7 +165,7 @@ def combine(
         for each in experts:
             adapters.find_weights(each)
         model = _load_base(base or ensemble.name_of_base(out, experts), device, precision)
-        with progress_on_stderr() as tell:
+        with options.progress_on_stderr() as tell:
             lesson = ensemble.RouterTrainingOptions(examples)
             mixture = ensemble.combine_experts(out, model, experts, remove, lesson, tell)
         folder.keep = True
@@ -213,7 +203,7 @@ def evaluate_owners(
     name = given["base"] or ensemble.name_of_base(folder)
     base = _load_base(name, chosen_device(device), given["precision"])
     mixture = ensemble.open_mixture(folder, base)
-    with progress_on_stderr() as tell:
+    with options.progress_on_stderr() as tell:
         return evaluation.evaluate_mixture(mixture, images, strategies, count, tell)
 
 
@@ -261,7 +251,7 @@ def sample_owners(folder: Path, out: str, count: int, seed: int, given: dict[str
     }
     kept = []
     names = []
-    with progress_on_stderr() as tell:
+    with options.progress_on_stderr() as tell:
         for batch in drawing.draw_batches(mixture, how, count, at_once, seed, tell, **chosen):
             names += batch.experts
             if files is None:

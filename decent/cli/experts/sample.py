@@ -239,7 +239,7 @@ def _write_images(drawing: SamplingJob, out: Path, count: int, batch: int | None
     missing = images.missing(count)
     size = batch or batch_size(pipeline.latent.shape)
     begun_s = time.perf_counter()
-    with owners.progress_on_stderr() as tell:
+    with options.progress_on_stderr() as tell:
         for start in range(0, len(missing), size):
             numbers = missing[start : start + size]
 
@@ -271,7 +271,7 @@ def _write_file(
 
     pipeline = drawing.pipeline
     start_s = time.perf_counter()
-    with owners.progress_on_stderr() as tell:
+    with options.progress_on_stderr() as tell:
 
         def show_progress(done: int, total: int) -> None:
             left_s = (time.perf_counter() - start_s) * (total - done) / max(1, done)
