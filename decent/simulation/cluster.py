@@ -153,7 +153,7 @@ class Cluster:
         self.saved: dict[int, list[Tree]] = {me: [] for me in self.workers}  # checkpoints
         self._awaited: int | None = None  # a worker that has not completed the merge
         self._generation = 0  # increases when all processes are killed
-        self._queue: list[tuple[float, int, Callable[[], None]]] = []
+        self._queue: list[tuple[float, int, Callable[[], object]]] = []
         self._order = itertools.count()
         self._wake_s = dict.fromkeys(self.workers, math.inf)
         self._held: dict[int, list[Callable[[], None]]] = {}  # events of paused workers
@@ -179,7 +179,7 @@ class Cluster:
         self._after_event(worker)
         self._schedule_next_step(worker)
 
-    def at(self, time_s: float, act: Callable[[], None]) -> None:
+    def at(self, time_s: float, act: Callable[[], object]) -> None:
         """Call `act` at this time."""
         heapq.heappush(self._queue, (time_s, next(self._order), act))
 

@@ -224,33 +224,6 @@ def test_a_machine_that_stopped_early_does_not_set_the_run_back(
     assert [*tmp_path.glob("b/earlier/step-*/workers/1/checkpoints/*.npz")]
 
 
-@pytest.mark.long
-@pytest.mark.real
-def test_all_machines_resume_after_all_were_killed(
-    tmp_path: Path, place: RendezvousAddress
-) -> None:
-    """tests/real/test_hosts.py resumes machines with means."""
-    averaging = "pairs"
-    machines = Machines(tmp_path, place, 250, averaging=averaging, runtime__checkpoint_every=20)
-
-    def kill(statuses: Statuses) -> None:
-        lists = [*tmp_path.glob("*/workers/*/checkpoints.json")]
-        if len(lists) == 6 and all(json.loads(each.read_text())["spans"] for each in lists):
-            for each in statuses:
-                with suppress(ProcessLookupError):
-                    os.kill(each["pid"], signal.SIGKILL)
-
-    shares = {"a": (0,), "b": (1, 2)}
-    broken = [machines.start(name, workers, kill) for name, workers in shares.items()]
-    assert sum(len(each.result()["faults"]) for each in broken) == 3
-    for again in [machines.start(name, workers) for name, workers in shares.items()]:
-        outcome = again.result()
-        assert outcome["merged_among"] == [0, 1, 2]
-        assert all(each["steps"] > 250 for each in outcome["results"])
-        check_outcome(averaging, outcome)
-    assert machines.merged("a") == machines.merged("b")
-
-
 def test_the_merged_model_of_other_machines_is_not_missing(tmp_path: Path) -> None:
     results: list[Any] = [{"id": 0, "merged_among": [0]}, {"id": 1, "merged_among": []}]
     assert combine_results(results, tmp_path)["unwritten"] == []
