@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import subprocess
+import sys
 from contextlib import closing
 
 import numpy as np
@@ -149,3 +151,14 @@ def test_kept_codes_need_little_memory_and_do_not_pass_for_training(
 @pytest.mark.parametrize("values", [1 << 17, 10**10])
 def test_costs_are_measured_on_a_sample(values: int) -> None:
     assert all(0 < each < math.inf for each in measure_costs(values, 1, sample=200_000))
+
+
+def test_the_loops_load_without_scipy_and_leave_it_to_a_schedule() -> None:
+    program = """
+import sys
+from decent.runtime.communicator.calibration import load_loops
+load_loops()
+assert "numba" in sys.modules and "scipy" not in sys.modules
+import scipy.linalg
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)

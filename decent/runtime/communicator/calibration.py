@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import math
+import sys
 import time
 from contextlib import closing
 from dataclasses import replace
@@ -42,7 +43,7 @@ def calibrate(spec: CommunicatorSpec) -> CommunicatorSpec:
     method = spec.settings.method(spec.schedule)
     if method == "whole models" or spec.values < limits.dense_from:
         return replace(spec, threads=1)  # a small model costs little next to its messages
-    dense.loops()
+    load_loops()
     gc.freeze()  # so that the collections below are short
     threads = _useful_threads(spec.values, spec.threads)
     costs = measure_costs(spec.values, threads)
@@ -50,6 +51,17 @@ def calibrate(spec: CommunicatorSpec) -> CommunicatorSpec:
         costs = with_factors(costs)
     settings = replace(spec.settings, limits=replace(limits, costs=costs))
     return replace(spec, settings=settings, threads=threads)
+
+
+def load_loops() -> None:
+    """Load the compiled loops without SciPy, which they do not need: numba would import it too,
+    and take twice as long."""
+    sys.modules.setdefault("scipy", None)  # type: ignore[arg-type]  # so that its import fails
+    try:
+        dense.loops()
+    finally:
+        if sys.modules["scipy"] is None:
+            del sys.modules["scipy"]
 
 
 def _useful_threads(values: int, most: int) -> int:
