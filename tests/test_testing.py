@@ -87,9 +87,15 @@ def survive(data: st.DataObject, averaging: Any, **kinds: bool) -> None:
     n = data.draw(st.integers(5, 6))
     graph = family(data.draw(st.sampled_from(["complete", "exponential"])), n, rate=0.5)
     ledgers: Ledgers = {}
+    have_trained: set[Worker] = set()  # one that returns during the merge may only get its result
+
+    def learner(worker: Worker) -> None:
+        have_trained.add(worker)
+        descend(worker)
+
     run = cluster(
         graph, *data.draw(methods(averaging)), initial=np.zeros((n, VALUES)), steps=STEPS,
-        learner=descend, limits=LIMITS, ledgers=ledgers,
+        learner=learner, limits=LIMITS, ledgers=ledgers,
         network=Network(graph, Link(data.draw(st.sampled_from([0.0, 0.05, 0.3])))),
         codec=codecs.get(data.draw(st.sampled_from(["int8", "exact"]))),
         faults=data.draw(step_faults(n, STEPS, most=3, **kinds)),
@@ -99,7 +105,7 @@ def survive(data: st.DataObject, averaging: Any, **kinds: bool) -> None:
     assert len(run.alive) >= n - 3, run.down
     merges = [run.merges[me] for me in run.alive]
     for merge in merges:
-        assert {*merge.among} >= {*run.alive}
+        assert {*merge.among} >= {me for me in run.alive if run.workers[me] in have_trained}
         np.testing.assert_array_equal(merge.result, merges[0].result)
     np.testing.assert_allclose(merges[0].result, 1, atol=0.5)
     run.close()
