@@ -68,7 +68,8 @@ def test_the_parts_cover_each_batch_once_and_the_survivors_end_with_one_model(
 ) -> None:
     c = swarm(n, None, graph=graph, learner=None)
     # The steps last a second or more, so that the last ones come after all news.
-    scripts = Scripts(c, batch, 55, [(n + 4) * each / min(speeds) for each in speeds])
+    wholes_s = [(n + 4) * each / min(speeds) for each in speeds]
+    scripts = Scripts(c, batch, 55, wholes_s)
 
     def change(me: int) -> None:
         if me not in c.alive:
@@ -79,7 +80,7 @@ def test_the_parts_cover_each_batch_once_and_the_survivors_end_with_one_model(
 
     for at_s, me in events:
         c.at(at_s, lambda me=me: change(me % (n if graph else n + 4)))
-    c.run(1500)
+    c.run(55 * max(wholes_s) + 300)  # the slowest worker may be left alone
     assert_one_model(c)
     first = next(
         step for step in range(55) if min(scripts.times_s[step], default=0) > 12 + 3 * DEAD_S
