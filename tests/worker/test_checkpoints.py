@@ -172,22 +172,26 @@ def test_an_inconsistent_cut_is_detected() -> None:
     assert not audit(as_written(ledgers)).balanced
 
 
-def test_messages_wait_for_a_checkpoint() -> None:
-    """They wait while training does not finish its step."""
+def request_after_a_checkpoint() -> tuple[Cluster, Worker, Worker, Any]:
+    """Let the first of two workers save a checkpoint, and then ask the second for an exchange."""
     graph = family("line", 2, rate=1.0)
     c = cluster(graph, Gossip(), Poisson(), 4, checkpoint_every=5, merge=False)
     c.run(0.5)
     a, b = c.workers.values()
     a.checkpoint(c.now_s)
     a.exchanges.start(a.peers[1])
+    [request] = [packet for packet in a.outbox if type(packet.message).__name__ == "Request"]
+    return c, a, b, request
+
+
+def test_messages_wait_for_a_checkpoint() -> None:
+    """They wait while training does not finish its step."""
+    c, a, b, request = request_after_a_checkpoint()
     before = b.slots.array.copy()
-    requests = [packet for packet in a.outbox if type(packet.message).__name__ == "Request"]
-    for packet in requests:
-        assert packet.message.cut == 1
-        assert packet.payload is not None
-        b.receive(packet, c.now_s)
-    assert len(b.checkpoints.waiting) == len(requests) == 1
-    requests[0].payload[:] = 7  # its memory is somebody's
+    assert request.message.cut == 1
+    b.receive(request, c.now_s)
+    assert len(b.checkpoints.waiting) == 1
+    request.payload[:] = 7  # its memory is somebody's
     assert not b.outbox
     tree = b.checkpoint(c.now_s)
     np.testing.assert_array_equal(tree["slots"]["array"], before)
@@ -274,13 +278,7 @@ def test_a_schedule_resumes_where_it_was(seed: int, at: float, window: bool) -> 
 
 def test_the_number_of_waiting_messages_is_limited() -> None:
     """Further messages are dropped."""
-    graph = family("line", 2, rate=1.0)
-    c = cluster(graph, Gossip(), Poisson(), 4, checkpoint_every=5, merge=False)
-    c.run(0.5)
-    a, b = c.workers.values()
-    a.checkpoint(c.now_s)
-    a.exchanges.start(a.peers[1])
-    [request] = [packet for packet in a.outbox if type(packet.message).__name__ == "Request"]
+    c, _, b, request = request_after_a_checkpoint()
     for _ in range(100):
         b.receive(request, c.now_s)
     assert len(b.checkpoints.waiting) == 64
