@@ -236,7 +236,10 @@ def test_a_dora_of_kohya_draws_what_its_merged_weights_draw(
 
 @pytest.mark.long(unless=["sd3"])
 @pytest.mark.parametrize("kind", KINDS)
-def test_an_expert_of_a_base_in_4_bits_fits_the_whole_base(saved: Saved, kind: str) -> None:
+def test_an_expert_of_a_base_in_4_bits_fits_the_whole_base(
+    saved: Saved, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bitsandbytes.nn.modules.has_avx512bf16", lambda: True)  # on any processor
     base = BasePipeline(saved(kind), precision="4bit")
     assert torch.uint8 in {each.dtype for each in base.denoiser.parameters()}
     train_lora_expert(

@@ -135,4 +135,5 @@ def quantise(denoiser: nn.Module, device: torch.device) -> None:
         )
         small.weight = layers.Params4bit(linear.weight.data, quant_type="nf4", module=small)
         small.bias = linear.bias
+        small.support_avx512bf16_for_cpu = False  # a layout for some sizes only, and no training
         denoiser.set_submodule(name, small.to(device).cpu())
