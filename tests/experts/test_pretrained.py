@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 
+from decent.cli.experts.whole_job import check_same_job
 from decent.errors import ConfigError, InputWarning, ModelError
 from decent.experts import open_pipeline, sample
 from decent.experts.folder import partition, start, store
@@ -109,6 +110,18 @@ def test_a_pipeline_says_everything_about_the_network(models: Path, tmp_path: Pa
     torch.testing.assert_close(own, expected, atol=0.1, rtol=0.05)
     for name, parameter in expert.state_dict().items():
         assert torch.equal(initial(home, 1).state_dict()[name], parameter)
+
+
+def test_a_repeated_job_keeps_its_pretrained_model(models: Path, tmp_path: Path) -> None:
+    divide(tmp_path, f"expert.start={models / 'sharded'}")
+    home = tmp_path / "ensemble"
+    job = shutil.copy(home / settings.FILE, tmp_path / "job.toml")
+    for steps, source in enumerate([job, home / settings.FILE], start=3):
+        check_same_job(home, str(source), [f"sampling.steps={steps}"])
+    with pytest.raises(ConfigError, match=r"expert\.start = '.*sharded', not '.*dit'"):
+        check_same_job(home, str(job), [f"expert.start={models / 'dit'}"])
+    moved = home.rename(tmp_path / "moved")
+    assert settings.read_settings(moved).expert.start == f"diffusers:{moved / 'pretrained'}"
 
 
 def weights_by_name(module: torch.nn.Module) -> dict[str, torch.Tensor]:

@@ -24,9 +24,6 @@ from decent.launcher.resume import flatten_settings
 from decent.model.devices import find_devices
 from decent.observe.console import make_console
 
-COMPLETED = ("expert.start",)
-"""The ensemble may name its own copy of that model."""
-
 
 def check_machines(hosts: str | None, device: str, rendezvous: str | None) -> list[Host]:
     """Return the hosts, if any. Raises ConfigError for what is wrong before anything is done."""
@@ -49,10 +46,11 @@ def check_same_job(folder: Path, source: str, overrides: Sequence[str]) -> None:
     It takes over new settings for drawing samples.
     """
     stored, asked = reading.read_settings(folder), reading.load(source, overrides)
+    stored, asked = (reading.with_original_start(each, folder) for each in (stored, asked))
     if asked.sampling.shift == 1:  # the default, which a pretrained model replaces by its own
         asked = replace(asked, sampling=replace(asked.sampling, shift=stored.sampling.shift))
     old, new = (dict(flatten_settings(msgspec.to_builtins(each))) for each in (stored, asked))
-    changed = [key for key in sorted({*old, *new} - {*COMPLETED}) if old.get(key) != new.get(key)]
+    changed = [key for key in sorted({*old, *new}) if old.get(key) != new.get(key)]
     for key in changed:
         if not key.startswith("sampling."):
             raise ConfigError(

@@ -215,6 +215,15 @@ def _use_copied_model(data: dict[str, Any], path: Path) -> None:
         expert["start"] = f"diffusers:{copy}"
 
 
+def with_original_start(settings: Settings, folder: Path) -> Settings:
+    """If `expert.start` names the copy in the ensemble's `folder`, name what was copied."""
+    copy = folder.resolve() / PRETRAINED
+    if settings.expert.start != f"diffusers:{copy}":
+        return settings
+    expert = msgspec.structs.replace(settings.expert, start=read_json(copy / CONFIG)[SOURCE])
+    return msgspec.structs.replace(settings, expert=expert)
+
+
 def write(settings: Settings, folder: Path) -> None:
     """Write `settings` to the ensemble's folder `folder`."""
     tables = compat.add_format_number(msgspec.to_builtins(settings))
