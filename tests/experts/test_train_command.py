@@ -51,6 +51,9 @@ def test_an_ensemble_is_trained_evaluated_and_shown(folder: Path) -> None:
     row = json.loads(text)["rows"][-1]
     assert (row["name"], row["mean"], row["active"]) == ("ancestral", None, 1)
     assert row["frechet"] > 0
+    code, text = run("evaluate", str(folder), "-n", "1", "--drawn", "0", "--json")
+    assert code == 0
+    assert json.loads(text, parse_constant=pytest.fail)["samples"] == 1
     modules = {
         each["name"]: each for each in json.loads(run("show", str(folder), "--json")[1])["modules"]
     }

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import os
 import signal
@@ -535,9 +534,6 @@ def _print_report(
     report: Mapping[str, Any], as_json: bool, render: Callable[[Any], object]
 ) -> None:
     """Print a report as JSON, or the way `render` shows it."""
-    from decent.observe.console import make_console
+    from decent.observe.summary import without_non_finite
 
-    if as_json:
-        click.echo(json.dumps(report, indent=2))
-    else:
-        make_console().print(render(report))
+    options.print_result(without_non_finite(report) if as_json else render(report), as_json)
