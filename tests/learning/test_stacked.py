@@ -46,12 +46,12 @@ class Pictures:
             nn.Conv2d(1, 2, 3), *inner, nn.Tanh(), nn.Flatten(), nn.Linear(32, 3)
         ).double()
 
-    def data(self, worker: int, workers: int) -> Dataset[Any]:
+    def data(self, worker: int, workers: int) -> Dataset[Any] | list[Any]:
         random = torch.Generator().manual_seed(worker)
         count = 5 + 3 * worker
         x = torch.randn(count, 1, 6, 6, dtype=torch.float64, generator=random)
         data = TensorDataset(x, torch.randint(0, 3, (count,), generator=random))
-        return Listed(data) if "listed" in self.layers else data
+        return [(each, int(y)) for each, y in data] if "listed" in self.layers else data
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         loss = cross_entropy(model(batch[0]), batch[1])
@@ -61,20 +61,6 @@ class Pictures:
 
     def evaluate(self, model: nn.Module) -> dict[str, float]:
         return {}
-
-
-class Listed(Dataset[Any]):
-    """Samples one by one, their labels as plain numbers."""
-
-    def __init__(self, inner: TensorDataset) -> None:
-        self.inner = inner
-
-    def __len__(self) -> int:
-        return len(self.inner)
-
-    def __getitem__(self, k: int) -> Any:
-        x, y = self.inner[k]
-        return x, int(y)
 
 
 class Coded:

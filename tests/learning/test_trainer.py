@@ -30,19 +30,8 @@ class Dropped(Digits):
     def model(self) -> nn.Module:
         return nn.Sequential(nn.Dropout(0.5), nn.Linear(64, 10))
 
-    def data(self, worker: int, workers: int) -> Dataset[Any]:
-        return Listed(super().data(worker, workers))
-
-
-class Listed(Dataset[Any]):
-    def __init__(self, inner: TensorDataset) -> None:
-        self.inner = inner
-
-    def __len__(self) -> int:
-        return len(self.inner)
-
-    def __getitem__(self, index: int) -> Any:
-        return self.inner[index]
+    def data(self, worker: int, workers: int) -> list[Any]:
+        return list(super().data(worker, workers))
 
 
 class Plain:
@@ -113,7 +102,7 @@ def test_batches_are_full_and_even(samples: int, size: int) -> None:
     assert all(torch.equal(a * 10, b) for a, b in drawn)
     counts = np.bincount(torch.cat([a for a, _ in drawn]).numpy(), minlength=samples)
     assert counts.max() - counts.min() <= 1
-    listed = list(islice(endless_batches(Listed(data), size, stream(0, "x")), 20))
+    listed = list(islice(endless_batches(list(data), size, stream(0, "x")), 20))
     assert all(torch.equal(a[0], b[0]) for a, b in zip(drawn, listed, strict=True))
 
 
