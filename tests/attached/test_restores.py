@@ -68,7 +68,9 @@ HABITS = {
 def test_the_script_ends_as_alone(
     project: Project, habit: str, averaging: str, workers: int
 ) -> None:
-    both = Comparison(project, START + HABITS[habit] + TRAIN)
+    # Steps of 0.1 s leave time for exchanges. On busy cores, shorter ones make a worse model.
+    pause = f"model.pause_s = {0.1 * workers / 12}"
+    both = Comparison(project, START + pause + HABITS[habit] + TRAIN)
     run = both.check_same_job(workers, f"averaging={averaging}")
     assert {sample for batch in both.together.noted("epoch 1") for sample in batch} == {*range(120)}
     run.audit()
