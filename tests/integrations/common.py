@@ -15,21 +15,29 @@ from pathlib import Path
 
 steps = []
 
+def wait_for(file):
+    while not Path(file).exists():
+        time.sleep(0.01)
+
 def after_step(step):
     '''Kill worker 1 at its 40th step, once the two have averaged.
 
-    Worker 0 waits from step 35 until the other is back and done, so that this one skips no step.
+    They keep in step up to 35, where worker 0 waits until the other is back and done. So neither
+    skips steps, or takes over the other's samples.
     '''
     steps.append(step)
-    me, trace = decent.world().me, Path("run/workers/0/trace.jsonl")
-    if me == 1 and step == 40 and steps[0] <= 1:
-        while '"event":"mean"' not in trace.read_text():
-            time.sleep(0.05)
+    me, is_restarted = decent.world().me, steps[0] > 1
+    if step <= 35 and not is_restarted:
+        Path(f"step-{step}-of-{me}").touch()
+        wait_for(f"step-{step}-of-{1 - me}")
+        if '"event":"mean"' not in Path("run/workers/0/trace.jsonl").read_text():
+            time.sleep(0.3)  # it may hold its first change until a heartbeat and a further step
+    if me == 0 and step == 35:
+        wait_for("done")
+    if me == 1 and step == 40 and not is_restarted:
         os.kill(os.getpid(), signal.SIGKILL)
     if me == 1 and step == 60:
         Path("done").touch()
-    while me == 0 and step >= 35 and not Path("done").exists():
-        time.sleep(0.05)
 """
 """Code for a script, whose Trainer calls `after_step`."""
 DIES_ONCE = """
