@@ -15,8 +15,11 @@ from pathlib import Path
 
 steps = []
 
-def wait_for(file):
-    while not Path(file).exists():
+def has_averaged():
+    return '"event":"mean"' in Path("run/workers/0/trace.jsonl").read_text()
+
+def wait_until(condition):
+    while not condition():
         time.sleep(0.01)
 
 def after_step(step):
@@ -29,12 +32,13 @@ def after_step(step):
     me, is_restarted = decent.world().me, steps[0] > 1
     if step <= 35 and not is_restarted:
         Path(f"step-{step}-of-{me}").touch()
-        wait_for(f"step-{step}-of-{1 - me}")
-        if '"event":"mean"' not in Path("run/workers/0/trace.jsonl").read_text():
-            time.sleep(0.3)  # it may hold its first change until a heartbeat and a further step
+        wait_until(Path(f"step-{step}-of-{1 - me}").exists)
+        if not has_averaged():
+            time.sleep(0.3)  # worker 0 may send its first change only after a heartbeat and a step
     if me == 0 and step == 35:
-        wait_for("done")
+        wait_until(Path("done").exists)
     if me == 1 and step == 40 and not is_restarted:
+        wait_until(has_averaged)
         os.kill(os.getpid(), signal.SIGKILL)
     if me == 1 and step == 60:
         Path("done").touch()
