@@ -24,10 +24,16 @@ TOY = Path(__file__).with_name("toy.py")
 MARGIN = 0.1
 """for the root of the mean squared error, which is about 2 for an untrained model.
 
-The workers begin with the weights and the order of samples of the run alone, so that is their
-reference. With five times as many busy processes as cores, the excess was below 0.04 in 71 of 72
-runs that have this margin, and 0.21 in one. So under such a load, about one comparison in 70 fails
-by chance. `pytest -rP` shows each excess.
+The workers begin with the weights of the run alone, so that is their reference. They shuffle in
+another order, which shifts each script's excess by a fixed amount. `pytest -rP` shows the excess.
+"""
+LONG_STEPS = "import toy\ntoy.Sums.pause_s = 0.05\n"
+"""for scripts whose final loss shows how well their first steps went, as with a short run of SGD.
+
+With the usual pauses, these steps are over in a quarter of a second. A busy machine can delay a
+process for that long, and the workers then train on stale models when it matters most.
+With long steps, the default stays within the margin if each worker is stopped for up to a second.
+DiLoCo then still exceeds it in about one run of 25.
 """
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from real.runs import Project
 
-from attached.compare import Comparison
+from attached.compare import LONG_STEPS, Comparison
 from attached.scripts import Habits
 from attached.test_loops import LOSS, PLAIN, changed
 from decent.runtime.attached import agreement, own_steps
@@ -79,7 +79,7 @@ REPAIRED = {
 @pytest.mark.long(unless=["gradients without backward()", "parts that the script skips"])
 @pytest.mark.parametrize("habit", REPAIRED)
 def test_a_habit_is_served(project: Project, habit: str) -> None:
-    both = Comparison(project, REPAIRED[habit])
+    both = Comparison(project, LONG_STEPS + REPAIRED[habit])
     if habit == "few labels":  # a worker only estimates how many the other part has
         both.margin = 0.2
     run = both.check_same_job(2)

@@ -11,7 +11,7 @@ import shutil
 import pytest
 from real.runs import Project
 
-from attached.compare import Comparison
+from attached.compare import LONG_STEPS, Comparison
 from attached.scripts import Habits, draw
 from attached.test_loops import KILLED, changed, press_ctrl_c_at
 
@@ -26,7 +26,7 @@ TRAINERS = "accelerate", "transformers", "lightning"
     ("framework", "seed"), [("fabric", 0), *((each, seed) for each in TRAINERS for seed in SEEDS)]
 )
 def test_a_generated_script(project: Project, framework: str, seed: int) -> None:
-    both = Comparison(project, draw(framework, seed).script())
+    both = Comparison(project, LONG_STEPS + draw(framework, seed).script())
     run = both.check_same_job(2)
     both.check_divided(2)
     both.check_saved_is_merged()
@@ -50,7 +50,8 @@ def test_a_script_ends_within_an_epoch_and_frees_its_model(
 ) -> None:
     base = "toy.Sums()\nmodel.base = torch.nn.Parameter(torch.ones(9), requires_grad=False)"
     script = changed(draw(framework, 0)._replace(limit=40).script(), "toy.Sums()", base)
-    both = Comparison(project, script.replace("dict(last)", "dict(last, False)") + FREED)
+    script = script.replace("dict(last)", "dict(last, False)")
+    both = Comparison(project, LONG_STEPS + script + FREED)
     run = both.check_same_job(2)
     both.check_divided(2)
     both.check_saved_is_merged()

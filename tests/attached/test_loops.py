@@ -10,7 +10,7 @@ import torch
 from real.runs import Project, wait_until
 from safetensors.torch import load_file
 
-from attached.compare import Comparison
+from attached.compare import LONG_STEPS, Comparison
 from attached.scripts import Habits, draw
 from decent.launcher.rendezvous import RendezvousAddress
 from decent.transport.rendezvous_server import RendezvousServer
@@ -52,7 +52,7 @@ def changed(script: str, *pairs: str) -> str:
 @pytest.mark.parametrize("framework", ["plain", "torchrun"])
 def test_a_generated_script(project: Project, framework: str, seed: int) -> None:
     workers = 4 if seed % 4 == 2 else 2
-    both = Comparison(project, draw(framework, seed).script())
+    both = Comparison(project, LONG_STEPS + draw(framework, seed).script())
     run = both.check_same_job(workers)
     both.check_divided(workers)
     both.check_saved_is_merged()

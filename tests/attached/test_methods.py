@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from real.runs import Project
 
-from attached.compare import Comparison
+from attached.compare import LONG_STEPS, Comparison
 from attached.scripts import Habits
 from attached.test_loops import PLAIN, changed
 from decent.worker import Limits
@@ -25,7 +25,7 @@ CASES = {
     "gossip with the dense code": ("gossip", 2, LARGE),
     "gossip on a sparse graph": ("gossip", 6, Habits(size=12).script()),
     "local SGD": ("local-sgd", 2, PLAIN),
-    "DiLoCo": ("diloco", 2, PLAIN),
+    "DiLoCo": ("diloco", 2, LONG_STEPS + PLAIN),
     "a single merge": ("once", 2, PLAIN),
 }
 
