@@ -462,6 +462,21 @@ def test_values_that_all_scripts_write_stay_as_written(slowest: float) -> None:
     assert not any(worker.context.stats.left_out for worker in c.workers.values())
 
 
+@pytest.mark.parametrize("workers", [2, 3])
+def test_steps_that_a_script_writes_without_an_optimizer_are_averaged(workers: int) -> None:
+    """Only the first ones look like loaded weights, and replace the common model."""
+
+    def learner(worker: Worker) -> None:
+        worker.slots.array[0] += 0.1 * (1 + worker.me)
+
+    c = make(workers, learner)
+    for worker in c.workers.values():
+        worker.context.take_written = lambda chunks: True
+    mean_step = 0.1 * (1 + workers) / 2
+    assert (merged(c) - START).mean() == pytest.approx(STEPS * mean_step, rel=0.05)
+    assert means(c.workers[0]).replica.history.generation <= workers
+
+
 @pytest.mark.long(unless=["True"])
 @pytest.mark.parametrize("whole", [False, True])
 def test_the_data_of_the_slowest_worker_do_not_decide_the_result(whole: bool) -> None:

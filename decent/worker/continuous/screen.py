@@ -77,6 +77,7 @@ class OutlierScreen:
         self._held_at: int | None = None
         self._released_at = 0  # the step at which a held change was last accepted
         self._full_size = 0.0  # of the change that was measured last
+        self._has_replaced = False  # the common model, at any time
 
     def start_again(self, step: int) -> None:
         """Note that the worker's parameters equal the common model at this step."""
@@ -169,7 +170,10 @@ class OutlierScreen:
             self._held_at = None
             self.dropped = False
         writers = sum(map(has_replaced_values, [own, *others]))
-        if has_replaced_values(own) and 2 * writers > len(others) + 1:
+        # A script that makes its steps without an optimizer writes to its model in each of them.
+        is_step = self._has_replaced and own.degree < Degree.ABRUPT
+        if has_replaced_values(own) and 2 * writers > len(others) + 1 and not is_step:
+            self._has_replaced = True
             return OutlierDecision.REPLACE
         if was_held:
             self._released_at = step
