@@ -32,8 +32,7 @@ LONG_STEPS = "import toy\ntoy.Sums.pause_s = 0.05\n"
 
 With the usual pauses, these steps are over in a quarter of a second. A busy machine can delay a
 process for that long, and the workers then train on stale models when it matters most.
-With long steps, the default stays within the margin if each worker is stopped for up to a second.
-DiLoCo then still exceeds it in about one run of 25.
+Long steps make that rare. A delay of most of a second can still fail the comparison with DiLoCo.
 """
 
 

@@ -50,8 +50,7 @@ def test_a_script_ends_within_an_epoch_and_frees_its_model(
 ) -> None:
     base = "toy.Sums()\nmodel.base = torch.nn.Parameter(torch.ones(9), requires_grad=False)"
     script = changed(draw(framework, 0)._replace(limit=40).script(), "toy.Sums()", base)
-    script = script.replace("dict(last)", "dict(last, False)")
-    both = Comparison(project, LONG_STEPS + script + FREED)
+    both = Comparison(project, script.replace("dict(last)", "dict(last, False)") + FREED)
     run = both.check_same_job(2)
     both.check_divided(2)
     both.check_saved_is_merged()

@@ -77,7 +77,7 @@ class OutlierScreen:
         self._held_at: int | None = None
         self._released_at = 0  # the step at which a held change was last accepted
         self._full_size = 0.0  # of the change that was measured last
-        self._has_replaced = False  # the common model, at any time
+        self._has_replaced = False  # whether a write has ever replaced the common model
 
     def start_again(self, step: int) -> None:
         """Note that the worker's parameters equal the common model at this step."""
