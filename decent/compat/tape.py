@@ -88,6 +88,8 @@ class Rules(NamedTuple):
     asks_once: bool = True
     """one end of an edge starts all of DADAO's exchanges, and a peer's mean always takes the place
     of the next own one"""
+    dates_reports: bool = True
+    """a status of continuous means claims no steps that its sender has not yet measured"""
 
     asks_about_missed: bool = True
     """has no effect, and stays for programs that give it"""
@@ -186,7 +188,13 @@ _NESTED_FIELDS_8: dict[str, tuple[str, ...]] = {
     "Verdict": ("held", "dropped", "suspect", "outdated", "plain", "slow"),
 }
 
-_RULES_8 = Rules(asks_once=False, merges_in_order=False, sends_factors=False, shortens_ends=False)
+_RULES_8 = Rules(
+    merges_in_order=False,
+    sends_factors=False,
+    shortens_ends=False,
+    asks_once=False,
+    dates_reports=False,
+)
 _RULES_7 = _RULES_8._replace(
     probes=False,
     overlaps_means=True,

@@ -322,8 +322,8 @@ class Lumps(ModelCopyLag):
         self._withheld = withheld
         self._pending = np.zeros(VALUES, np.float32)
 
-    def step(self, worker: Worker) -> None:
-        self._pending += 0.2
+    def step(self, worker: Worker, size: float = 0.2) -> None:
+        self._pending += size
         if worker.context.clock.steps + 1 not in self._withheld:
             worker.slots.array[0] += self._pending
             self._pending[:] = 0
@@ -346,6 +346,27 @@ def test_steps_that_arrive_all_at_once_are_not_taken_for_a_huge_one(
     np.testing.assert_allclose(merged(c), START + 0.2 * 120, atol=0.01)
     for worker in c.workers.values():
         assert not worker.context.stats.left_out
+
+
+@pytest.mark.parametrize(("n", "large_at", "withheld"), [(2, 2, 9), (2, 12, 14), (3, 12, 14)])
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_a_large_change_is_judged_only_when_the_peers_have_measured_that_step(
+    n: int, large_at: int, withheld: int, is_shared: bool
+) -> None:
+    """Worker 0 makes a large step. The others' communicators get that step late."""
+    lumps = [Lumps(range(large_at, large_at + withheld) if me else range(0)) for me in range(n)]
+
+    def learner(worker: Worker) -> None:
+        is_large = worker.context.clock.steps + 1 == large_at and (is_shared or worker.me == 0)
+        lumps[worker.me].step(worker, 10.0 if is_large else 0.1)
+
+    c = make(n, learner, steps=60, limits=replace(LIMITS, chunk=VALUES, merges_whole=True))
+    for me, worker in c.workers.items():
+        worker.context.handover = lumps[me]
+    moved = np.mean(merged(c) - START)
+    assert (moved > 10) == is_shared
+    for worker in c.workers.values():
+        assert list(worker.context.stats.left_out) == ([] if is_shared else ["0"])
 
 
 @pytest.mark.parametrize(

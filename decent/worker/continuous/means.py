@@ -264,6 +264,7 @@ class ContinuousMeans:
         self._statuses_with_news += self._has_news
         self._has_news = False
         self._announced = self._urgent_status_fields()
+        screen = replica.screen
         fields: dict[str, Any] = {
             "sent_s": context.now_s,
             "root": history.root,
@@ -274,8 +275,8 @@ class ContinuousMeans:
             "stage": self._current_stage,
             "weight": self.sender.effective_weight if self.recovery.has_parameters else 0.0,
             "steps": context.clock.steps,
-            "report": replica.screen.report,
-            "recent": replica.screen.recent,
+            "report": screen.dated_report if context.limits.rules.dates_reports else screen.report,
+            "recent": screen.recent,
             "round_s": self.sender.round_s,
             "flushed": self.sender.flushed,
             "forks": tuple(replica.breaks.forks),

@@ -74,10 +74,22 @@ class OutlierScreen:
         self.recent = 0.0  # the same, but it halves every `HALF_LIFE` steps
         self._recent_step = 0  # at which it was that large
         self._unsent = [UnsentChanges(0) for _ in range(pieces)]
+        self._measured_at = 0  # the steps in the values that were measured last
         self._held_at: int | None = None
         self._released_at = 0  # the step at which a held change was last accepted
         self._full_size = 0.0  # of the change that was measured last
         self._has_replaced = False  # whether a write has ever replaced the common model
+
+    @property
+    def dated_report(self) -> Report:
+        """The report, with a step at most `LAG` after the values that it describes.
+
+        A busy worker's values may lack many steps. Its peers would conclude that these steps had
+        no large change, and drop their own.
+        """
+        if self.holds:  # nothing is measured meanwhile, and two workers may wait for each other
+            return self.report
+        return replace(self.report, step=min(self.report.step, self._measured_at + LAG))
 
     def start_again(self, step: int) -> None:
         """Note that the worker's parameters equal the common model at this step."""
@@ -113,6 +125,7 @@ class OutlierScreen:
             unsent.step = step
         lateness = max(1.0, steps / planned) if self._allows_for_delays and is_gradual else 1.0
         self._full_size = size
+        self._measured_at = step
         usual = max(self.usual, size) if lateness > 1 else self.usual
         size /= math.sqrt(lateness)
 
