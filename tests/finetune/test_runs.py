@@ -86,7 +86,9 @@ def test_by_default_all_workers_average_their_adapters(
     settings: dict[str, Any], tmp_path: Path
 ) -> None:
     del settings["topology.rate"]
-    result = decent.run("finetune", tmp_path / "run", settings=settings | {"steps": 100})
+    # At the rate of the short runs, the loss rises again within 100 steps, also with one worker.
+    longer = {"steps": 100, "lr": 0.003}
+    result = decent.run("finetune", tmp_path / "run", settings=settings | longer)
     assert result.ok, result.summary["faults"]
     check_run_folder("all", result.folder)
     held_out = result.summary["held_out"]
