@@ -89,7 +89,7 @@ class Rules(NamedTuple):
     """one end of an edge starts all of DADAO's exchanges, and a peer's mean always takes the place
     of the next own one"""
     dates_reports: bool = True
-    """a status of continuous means claims no steps that its sender has not yet measured"""
+    """the step of a status's outlier report is at most `LAG` after the values that were measured"""
 
     asks_about_missed: bool = True
     """has no effect, and stays for programs that give it"""
