@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import io
-import signal
 import sys
-import threading
 import warnings
 from collections.abc import Callable
 from functools import partial
@@ -16,6 +14,7 @@ import click
 from decent.errors import DecentError, InputError, InputWarning, describe_exception, did_you_mean
 from decent.files import streams
 from decent.files.text_files import make_printable
+from decent.system.signals import ctrl_c_waits_for_imports
 
 INTERRUPTED = 130
 
@@ -45,11 +44,7 @@ class CommandGroup(click.Group):
         if isinstance(sys.stderr, io.TextIOWrapper):  # a kernel's stream leads to the notebook
             sys.stderr = streams.without_write_errors(sys.stderr)
         streams.open_missing_streams()
-        in_main_thread = threading.current_thread() is threading.main_thread()
-        # A shell starts background jobs with SIGINT ignored; runs must end on it all the same.
-        if in_main_thread and signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
-            signal.signal(signal.SIGINT, signal.default_int_handler)
-        with warnings.catch_warnings():
+        with ctrl_c_waits_for_imports(), warnings.catch_warnings():
             warnings.showwarning = partial(_show_warning, warnings.showwarning)
             return super().main(*args, **extra)
 
