@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 from multiprocessing import forkserver, resource_tracker, util
 from multiprocessing.connection import wait
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, TracebackType
 from typing import Any
 
 from decent.errors import RuntimeFault
@@ -42,6 +42,7 @@ EXIT_CODE_S = 2.0
 """how long to wait for the exit code of a process that has ended"""
 _lock = threading.Lock()
 """held for calls of multiprocessing that may collect ended processes: it does so in any thread"""
+_plain_excepthook = sys.excepthook
 
 
 def worker_variables() -> dict[str, str]:
@@ -121,7 +122,19 @@ def _without_main_module() -> Iterator[None]:
         sys.modules["__main__"] = main
 
 
+def show_server_error(
+    kind: type[BaseException], error: BaseException, traceback: TracebackType | None
+) -> None:
+    """Print an error of the fork server, unless it only says that a request was empty.
+
+    That happens if Ctrl-C reaches the parent while it asks for a process.
+    """
+    if not isinstance(error, EOFError):
+        _plain_excepthook(kind, error, traceback)
+
+
 def _run_in_own_group(main: Callable[..., None], *arguments: Any) -> None:
+    sys.excepthook = _plain_excepthook  # the server has `show_server_error`
     os.setpgrp()  # so that only the parent receives Ctrl-C, and passes it on
     main(*arguments)
 

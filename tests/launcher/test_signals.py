@@ -243,3 +243,25 @@ def test_ctrl_c_at_once(run: Callable[..., Run]) -> None:
     assert job.process.communicate(timeout=PATIENCE_S)[1] == "decent: interrupted\n"
     assert job.process.returncode == 130
     job.wait_for(job.all_gone, "nothing is left")
+
+
+PRESS_IN_REQUEST = """
+import signal
+from multiprocessing import forkserver
+
+def connect_and_press(descriptors, connect=forkserver.connect_to_new_process):
+    connect(descriptors)
+    signal.raise_signal(signal.SIGINT)
+
+forkserver.connect_to_new_process = connect_and_press
+"""
+
+
+def test_ctrl_c_in_a_request_to_the_fork_server(tmp_path: Path) -> None:
+    """The server has got the pipes for a worker, but will never learn what that should run."""
+    (tmp_path / "script.py").write_text(ENDLESS)
+    line = [sys.executable, "-c", PRESS_IN_REQUEST + COMMAND, "launch", "-n", "2", "script.py"]
+    done = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE_S)
+    assert done.returncode == 130
+    assert done.stderr.endswith("decent: interrupted\n")
+    assert "Traceback" not in done.stderr

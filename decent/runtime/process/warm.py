@@ -6,6 +6,7 @@ import atexit
 import gc
 import os
 import shutil
+import sys
 from contextlib import suppress
 from importlib import import_module
 
@@ -14,7 +15,7 @@ gc.disable()  # while modules are loaded, nothing can be freed, and looking for 
 import torch  # noqa: E402
 
 from decent.runtime.process.compiler_settings import follow_environment  # noqa: E402
-from decent.system.fork_server import SOCKETS  # noqa: E402
+from decent.system.fork_server import SOCKETS, show_server_error  # noqa: E402
 
 
 def _remove(folder: str, server: int) -> None:
@@ -28,5 +29,6 @@ follow_environment()
 with suppress(Exception):  # each worker tries again, and reports the error
     import_module("decent.runtime.process.child")
 atexit.register(_remove, os.environ.pop(SOCKETS, ""), os.getpid())
+sys.excepthook = show_server_error
 gc.freeze()  # so that workers neither search these objects nor copy their memory
 gc.enable()
