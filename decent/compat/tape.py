@@ -90,6 +90,8 @@ class Rules(NamedTuple):
     of the next own one"""
     dates_reports: bool = True
     """the step of a status's outlier report is at most `LAG` after the values that were measured"""
+    keeps_early_halves: bool = True
+    """gossip keeps the peer's half of the next exchange while it waits for one that was lost"""
 
     asks_about_missed: bool = True
     """has no effect, and stays for programs that give it"""
@@ -194,6 +196,7 @@ _RULES_8 = Rules(
     shortens_ends=False,
     asks_once=False,
     dates_reports=False,
+    keeps_early_halves=False,
 )
 _RULES_7 = _RULES_8._replace(
     probes=False,

@@ -270,6 +270,23 @@ def test_a_slow_processor_slows_only_its_own_edges() -> None:
     assert rounds(c, 1, 2) > 25
 
 
+@pytest.mark.parametrize(("n", "latency_s"), [(2, 0.001), (2, 0.02), (3, 0.02)])
+def test_an_edge_regains_its_rate_after_a_loss(n: int, latency_s: float) -> None:
+    """Steps are far shorter than a timeout, so the peer's next half overtakes a repeated one."""
+    graph = family("ring", n, rate=4)
+
+    def later_rounds(seed: int, faults: list[testing.Fault]) -> int:
+        network = Network(graph, Link(latency_s), seed)
+        paces = [testing.Pace(0.03, 0.1)] * n
+        c = gossip(graph, 1000, network=network, paces=paces, faults=faults).run(8)
+        before = rounds(c, 0, 1)
+        return rounds(c.run(12), 0, 1) - before
+
+    undisturbed = later_rounds(0, [])
+    for seed in range(1, 6):
+        assert later_rounds(seed, [testing.lose(0.2, 1, 1)]) > 0.9 * undisturbed
+
+
 def test_a_long_link_is_filled() -> None:
     graph = family("ring", 2, rate=4)
     network = Network(graph, Link(0.4, 1.125 * LARGE["values"] / 2), header_bytes=0)

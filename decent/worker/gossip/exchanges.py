@@ -3,7 +3,8 @@
 A contact of the schedule begins a *round* on its edge, in which each piece has one exchange (see
 `edge`). The other end joins in with the first piece that it receives, so both send without waiting
 for each other. A half that arrives before this end has sent its own is answered at once. An end
-sends its half again until it has the peer's, and keeps it for one more exchange.
+sends its half again until it has the peer's, and keeps it for one more exchange. If the peer's next
+half arrives meanwhile, it is kept too, or else that exchange would need a timeout in its turn.
 
 Contacts are skipped while the edge is busy, except for one, and it has at most one round for each
 step. The pieces in flight are limited by the link's delay (`flow`), and by the time that both
@@ -20,6 +21,8 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any
+
+from msgspec.structs import replace
 
 from decent.errors import ProtocolError
 from decent.worker.codes.common import UNIT
@@ -61,6 +64,7 @@ class Edge:
     delay_s: float | None = None  # of the peer's latest half, plus the offset between the clocks
     late: set[int] = field(default_factory=set)  # open pieces that were sent again
     postponed: dict[int, m.Packet] = field(default_factory=dict)  # halves of the peer, by piece
+    early: dict[int, tuple[m.Mix, Array]] = field(default_factory=dict)  # its halves after a loss
     link: choice.LinkMeter = field(default_factory=choice.LinkMeter)
 
     @property
@@ -426,8 +430,12 @@ class EdgeGossip:
             return
         if refusal == MERGING:  # the peer has returned, and cannot merge with an open exchange
             self.repair(edge.peer.id)
-        if refusal or (message.seq == state.number + 1 and state.sent is not None):
+        if refusal:
             return  # the peer will repeat it
+        if message.seq == state.number + 1 and state.sent is not None:
+            if self.context.limits.rules.keeps_early_halves:
+                edge.early[piece] = message, payload.copy()
+            return
         if state.sent is None and self._must_postpone(edge, piece):
             edge.postponed[piece] = m.Packet(message, payload.copy())
             return
@@ -448,6 +456,11 @@ class EdgeGossip:
         for other in () if is_answer else self.edges.values():
             if piece in other.postponed:
                 self.receive(other.peer, other.postponed.pop(piece))
+        if piece in edge.early:
+            early, payload = edge.early.pop(piece)
+            # with the latest delays, because the time that it has waited here is not the link's
+            early = replace(early, sent_s=message.sent_s, delay_s=message.delay_s)
+            self._on_half(edge, early, payload, refusal)
 
     def _must_postpone(self, edge: Edge, piece: int) -> bool:
         """Return whether to complete another exchange of `piece` before this one is answered.
@@ -544,6 +557,7 @@ class EdgeGossip:
         edge.delay_s = None
         edge.late.clear()
         edge.postponed.clear()
+        edge.early.clear()
 
     def _announce_generation(self, edge: Edge) -> None:
         peer = edge.peer
