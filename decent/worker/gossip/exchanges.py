@@ -64,7 +64,8 @@ class Edge:
     delay_s: float | None = None  # of the peer's latest half, plus the offset between the clocks
     late: set[int] = field(default_factory=set)  # open pieces that were sent again
     postponed: dict[int, m.Packet] = field(default_factory=dict)  # halves of the peer, by piece
-    early: dict[int, tuple[m.Mix, Array]] = field(default_factory=dict)  # its halves after a loss
+    early: dict[int, tuple[m.Mix, Array]] = field(default_factory=dict)
+    """by piece, the peer's half of the next exchange, which has overtaken a lost one"""
     link: choice.LinkMeter = field(default_factory=choice.LinkMeter)
 
     @property
@@ -458,7 +459,7 @@ class EdgeGossip:
                 self.receive(other.peer, other.postponed.pop(piece))
         if piece in edge.early:
             early, payload = edge.early.pop(piece)
-            # with the latest delays, because the time that it has waited here is not the link's
+            # Give it the times of the latest half: its wait here must not count as a slow link.
             early = replace(early, sent_s=message.sent_s, delay_s=message.delay_s)
             self._on_half(edge, early, payload, refusal)
 
