@@ -18,12 +18,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from decent.compat import KEY, check_format_number
-from decent.compat.renamed import warn
 
-T = TypeVar("T")
 WITHOUT_NUMBER = 2
 """the format of a recording that does not begin with its number"""
 
@@ -95,31 +93,6 @@ class Rules(NamedTuple):
 
     asks_about_missed: bool = True
     """has no effect, and stays for programs that give it"""
-
-
-class _FormerField(NamedTuple):
-    name: str
-
-    def __get__(self, limits: Any, owner: type) -> Any:
-        warn(f"Limits.{self.name}", f"Limits.rules.{self.name}")
-        return getattr(Rules() if limits is None else limits.rules, self.name)
-
-
-def with_former_fields(limits: type[T]) -> type[T]:
-    """Let the class `Limits` take and show each rule under its own name, as it did up to 0.8.0."""
-    initialise = limits.__init__
-
-    def take_rules(self: Any, *args: Any, **given: Any) -> None:
-        if former := {name: given.pop(name) for name in Rules._fields if name in given}:
-            for name in former:
-                warn(f"Limits({name}=…)", f"Limits(rules=Rules({name}=…))")
-            given["rules"] = given.get("rules", Rules())._replace(**former)
-        initialise(self, *args, **given)
-
-    setattr(limits, "__init__", take_rules)  # noqa: B010
-    for name in Rules._fields:
-        setattr(limits, name, _FormerField(name))
-    return limits
 
 
 @dataclass(frozen=True)

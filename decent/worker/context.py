@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from decent.compat.tape import Rules, with_former_fields
+from decent.compat.tape import Rules
 from decent.errors import RuntimeFault
 from decent.schedule.readings import Outcome
 from decent.worker.bandwidth import TokenBucket
@@ -31,7 +31,6 @@ MAX_TRACED_REFUSALS = 100
 """refusals that are written to the trace; a stranger that keeps trying must not fill the disk"""
 
 
-@with_former_fields
 @dataclass(frozen=True)
 class Limits:
     """Bounds on what a worker waits for, stores and sends. Times are in seconds."""
