@@ -23,8 +23,8 @@ unexport PYTHONDONTWRITEBYTECODE
 timed = start=$$(date +%s); code=0; $(2) || code=$$?; \
 	echo "$(1): $$(($$(date +%s) - start)) s"; test $$code = 0 || exit $$code
 
-.PHONY: help install demo test test-rest test-all test-long test-lowest fuzz chaos bench-gpu \
-	check surface format tables docs clean same-build
+.PHONY: help install demo test test-rest test-all test-long test-lowest fuzz chaos \
+	check format tables docs clean same-build
 
 help:
 	@echo "make install    set up .venv with all that tests, checks and documentation need"
@@ -36,9 +36,7 @@ help:
 	@echo "make test-lowest    some tests and the main commands, with the lowest versions that are allowed"
 	@echo "make fuzz       malformed frames by the million; make fuzz FRAMES=50000000 for as many"
 	@echo "make chaos      500 faults in a real run with means, then 140 each in gossip and pairs: 12 minutes"
-	@echo "make bench-gpu  what gossip costs training on a GPU, for three sizes"
 	@echo "make check      ruff and mypy"
-	@echo "make surface    list what a release offers, for the tests; make surface RELEASE=COMMIT"
 	@echo "make format     let ruff put the code into form"
 	@echo "make tables     write the reference tables in docs/ from the code"
 	@echo "make docs       the documentation as HTML, in docs/_build/html"
@@ -101,11 +99,6 @@ chaos: $(BASE)
 		--set task.hidden=2048 --set runtime.chunk_kib=64
 	$(BIN)/decent dev chaos --averaging pairs --rate 2 --duration 60
 
-bench-gpu: $(BASE)
-	@for params in 25000000 350000000 1000000000; do for rate in 0.01 0.1 1; do \
-		$(BIN)/decent dev bench gossip --device cuda --dtype bfloat16 --case spare --params $$params \
-			--rate $$rate --batch-size 65536 --rounds 3 || exit $$?; done; done
-
 .wine/python: pyproject.toml constraints.txt tests/system/make_wine.sh | $(BASE)
 	tests/system/make_wine.sh .wine $(BIN)/python
 
@@ -117,10 +110,6 @@ check: $(DEV)
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
-
-RELEASE ?= HEAD
-surface: $(DEV)
-	$(BIN)/python tests/surface/record.py $(RELEASE)
 
 format: $(DEV)
 	$(BIN)/ruff check --fix
@@ -136,7 +125,7 @@ docs: $(DOCS)
 
 clean:
 	rm -rf $(VENV) .venv-lowest .wine .mypy_cache .ruff_cache .pytest_cache .hypothesis docs/_build build dist
-	find decent tests -name __pycache__ -type d -prune -exec rm -rf {} +
+	find decent experiments tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # The build of torch is the user's, or else the one that .venv has, or one for this machine's GPUs.
 # These names are those of the newest torch in constraints.txt. On Linux, its build on PyPI has

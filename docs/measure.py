@@ -11,18 +11,18 @@ import subprocess
 import sys
 from pathlib import Path
 
-from decent.dev.reproduce.provenance import describe_commit
+from experiments.tools.reproduce.provenance import describe_commit
 
 RESULTS = Path(__file__).resolve().parent / "results"
 COMMANDS = {
-    "round": ["decent dev bench round"],
-    "memory": ["decent dev bench memory -n 4 --averaging gossip --steps 3"],
+    "round": ["python -m experiments bench round"],
+    "memory": ["python -m experiments bench memory -n 4 --averaging gossip --steps 3"],
     "cards": ["python tests/attached/time_cards.py"],
     "statuses": ["python tests/machine/traffic.py"],
     "come-and-go": ["python examples/come_and_go.py"],
     "demo": ["python examples/demo.py"],
     "experts": ["python examples/diffusion_experts.py clothes-unet"],
-    "simulators": ["decent dev bench simulate --simulators 100 --simulators 1000"],
+    "simulators": ["python -m experiments bench simulate -n 100 -n 1000"],
     "slow-links": [
         "decent sweep experiments/baselines/digits.toml",
         "python experiments/baselines/at_time.py runs/digits/curves.csv",

@@ -13,8 +13,8 @@ from statistics import fmean, stdev
 from typing import Any
 
 from decent import config as configs
-from decent.dev.reproduce import Progress
 from decent.simulation import simulate
+from experiments.tools.reproduce import Progress
 
 Figures = dict[str, Any]
 Run = Callable[[Figures], Figures]

@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from decent.dev.reproduce.provenance import describe_commit
+from experiments.tools.reproduce.provenance import describe_commit
 
 Row = dict[str, Any]
 

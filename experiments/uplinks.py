@@ -7,10 +7,10 @@ from contextlib import contextmanager
 
 from msgspec import Struct
 
-from decent.dev.testbed import Testbed
-from decent.dev.testbed.hosts import join_by_bridge, run_tool
-from decent.dev.testbed.switch import Switch
 from decent.topology import Link, family
+from experiments.tools.testbed import Testbed
+from experiments.tools.testbed.hosts import join_by_bridge, run_tool
+from experiments.tools.testbed.switch import Switch
 
 RENDEZVOUS_PORT = 29400
 PACKET_BYTES = 1514

@@ -48,7 +48,7 @@ INNER_LAYERS = {
     ],
     "experts": [
         *("extras", "data", "model", "output", "encoding", "folder", "training"),
-        *("owners", "task", "launch", "remote", "export", "benchmark"),
+        *("owners", "task", "launch", "remote", "export"),
     ],
 }
 """the same inside two large packages"""
@@ -142,6 +142,11 @@ def test_imports_inside_a_large_package_run_one_way(package: str) -> None:
 def test_only_the_command_line_imports_the_experts() -> None:
     users = [each for each in ALL if each.module.startswith("decent.experts")]
     assert {room(module_of(each.file)) for each in users} == {"cli", "experts"}
+
+
+def test_the_package_imports_nothing_that_only_a_clone_has() -> None:
+    folders = {"docs", "examples", "experiments", "tests"}
+    assert [str(each) for each in ALL if each.module.split(".")[0] in folders] == []
 
 
 def test_no_folder_is_crowded() -> None:

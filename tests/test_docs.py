@@ -99,15 +99,11 @@ def test_toml_is_toml(block: Block) -> None:
 
 
 def _commands() -> list[tuple[str, str]]:
-    lines = [
+    return [
         (str(block), line.removeprefix("$ "))
         for block in written_in("console")
         for line in block.text.splitlines()
     ]
-    page = ROOT / "docs" / "developer-tools.md"
-    table = re.findall(r"^\| [^`\n]*\| `((?:decent|make) [^`]*)`", page.read_text(), re.M)
-    assert len(table) > 8
-    return lines + [("docs/developer-tools.md", line) for line in table]
 
 
 @pytest.mark.parametrize(

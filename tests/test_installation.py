@@ -32,7 +32,6 @@ INSTALLER = re.compile(
 )
 OPTIONS_WITH_VALUE = {"-c", "-r", "--group", "--index-url"}
 OTHER_PACKAGES = {
-    "hivemind",
     "ipython",
     "pillow-heif",
     "pip",

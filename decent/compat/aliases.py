@@ -27,7 +27,6 @@ from __future__ import annotations
 from decent.compat import internal_names
 
 MODULES: dict[str, str] = {
-    "decent.bench": "decent.dev.bench",
     "decent.bench.experts": "decent.experts.benchmark",
     "decent.bench.forecast": "decent.plan.forecast",
     "decent.bench.links": "decent.plan.links",
@@ -36,14 +35,11 @@ MODULES: dict[str, str] = {
     "decent.bench.usage": "decent.system.resources",
     "decent.chaos": "decent.dev.chaos",
     "decent.cli.aliases": "decent.cli.old.aliases",
-    "decent.cli.bench": "decent.cli.dev.bench",
     "decent.cli.chaos": "decent.cli.dev.chaos",
     "decent.cli.old_commands": "decent.cli.old.commands",
     "decent.cli.replay": "decent.cli.dev.replay",
-    "decent.cli.reproduce": "decent.cli.dev.reproduce",
     "decent.cli.sample": "decent.cli.experts.sample",
     "decent.cli.serve": "decent.cli.experts.serve",
-    "decent.cli.testbed": "decent.cli.dev.testbed",
     "decent.digests": "decent.files.digests",
     "decent.experts.archives": "decent.experts.data.archives",
     "decent.experts.autoencoder": "decent.experts.encoding.autoencoder",
@@ -145,7 +141,6 @@ MODULES: dict[str, str] = {
     "decent.observe.trainings": "decent.experts.launch.live",
     "decent.outputs": "decent.files.outputs",
     "decent.records": "decent.files.records",
-    "decent.reproduce": "decent.dev.reproduce",
     "decent.run_folder": "decent.files.run_folder",
     "decent.runtime.assignment": "decent.runtime.shared.assignment",
     "decent.runtime.async_model_sync": "decent.runtime.training_process.async_model_sync",
@@ -199,7 +194,6 @@ MODULES: dict[str, str] = {
     "decent.runtime.worker_group": "decent.runtime.training_process.worker_group",
     "decent.script": "decent.inputs.script",
     "decent.streams": "decent.files.streams",
-    "decent.testbed": "decent.dev.testbed",
     "decent.testbed.links": "decent.topology.links",
     "decent.text_files": "decent.files.text_files",
     "decent.toml": "decent.inputs.toml",
@@ -376,7 +370,6 @@ NAMES: dict[str, str] = {
     "decent.observe:render_losses": "decent.experts.output.tables:render_losses",
     "decent.observe:render_modules": "decent.experts.output.tables:render_modules",
     "decent.outputs:writing": "decent.files.outputs:explaining_write_errors",
-    "decent.reproduce.experiment:find": "decent.dev.reproduce.experiment:find_experiment",
     "decent.runtime.shared.communicator_process:PARENT_POLL_S": (
         "decent.system.helper:PARENT_POLL_S"
     ),
@@ -398,8 +391,6 @@ NAMES: dict[str, str] = {
     "decent.streams:lasting": "decent.files.streams:without_write_errors",
     "decent.streams:open_standard": "decent.files.streams:open_missing_streams",
     "decent.streams:text": "decent.files.streams:open_text",
-    "decent.testbed.hosts:claim": "decent.dev.testbed.hosts:create_testbed",
-    "decent.testbed.hosts:release": "decent.dev.testbed.hosts:remove_testbed",
     "decent.toml:override": "decent.inputs.toml:apply_setting",
     "decent.transport.configured:chunk_kib": "decent.transport.configured:choose_chunk_kib",
     "decent.transport.configured:encrypts": "decent.transport.configured:uses_encryption",
@@ -458,22 +449,18 @@ MEMBERS |= {
 }
 
 ARGUMENTS: dict[str, str] = {
-    "decent.dev.testbed:Testbed(plain)": "default",
     "decent.errors:InputError(given)": "message",
     "decent.worker.codecs:TopK.encode_reply(asked)": "request",
 }
 
 COMMANDS: dict[str, str] = {
     "audit": "report --audit",
-    "bench": "dev bench",
     "chaos": "dev chaos",
     "doctor": "plan --check",
     "replay": "dev replay",
-    "reproduce": "dev reproduce",
     "sample": "experts sample",
     "schedule show": "plan",
     "serve": "experts serve",
-    "testbed": "dev testbed",
     "trace": "report --trace FILE",
 }
 
@@ -511,8 +498,6 @@ KEYS: dict[str, str] = {
 FLAGS: dict[str, str] = {
     "simulate --ideal": "--method ideal",
     "experts sample --migrate R": "--strategy travel:R",
-    "dev bench gossip --batch N": "--batch-size N",
-    "dev bench experts --batch N": "--batch-size N",
 }
 
 RESULTS: dict[str, dict[str, str]] = {

@@ -1,1 +1,1 @@
-"""`decent dev`: tools that test and measure decent itself."""
+"""`decent dev`: tools that test decent itself."""

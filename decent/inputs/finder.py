@@ -5,8 +5,8 @@
     package.module:attribute    an object of the user's own, also as path/to/file.py:attribute
 
 `make_by_name` finds objects, `find_file` finds files. The files that come with decent are in
-`launch/`, `topologies/` and `experiments/`: next to the package in a source checkout, and in
-`decent/_share/` of an installed wheel.
+`launch/` and `topologies/`: next to the package in a source checkout, and in `decent/_share/` of an
+installed wheel.
 """
 
 from __future__ import annotations
@@ -211,15 +211,8 @@ def find_file(
 
 
 def included_files(folder: str) -> dict[str, Path]:
-    """Return the files that come with decent in `folder`, by name.
-
-    They are files NAME.toml, and folders NAME that have a run.toml.
-    """
-    return {
-        path.stem: path
-        for path in sorted(included_folder(folder).iterdir())
-        if path.suffix == ".toml" or (path / "run.toml").is_file()
-    }
+    """Return the files NAME.toml that come with decent in `folder`, by name."""
+    return {path.stem: path for path in sorted(included_folder(folder).glob("*.toml"))}
 
 
 def included_folder(folder: str) -> Path:

@@ -21,10 +21,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from decent.config import Config, from_dict
-from decent.dev.reproduce import Progress, style
 from decent.errors import TaskError
 from decent.learning.task import complete_config, load
+from decent.observe import style
 from decent.simulation.network_run import NetworkRun
+from experiments.tools.reproduce import Progress
 
 Figures = dict[str, Any]
 

@@ -24,16 +24,17 @@ import torch
 from numpy.typing import NDArray
 
 from decent.config import from_dict
-from decent.dev.reproduce import Progress, style
 from decent.dynamics import Acid, Dynamics, Gossip, System
 from decent.errors import TaskError
 from decent.learning.task import load
+from decent.observe import style
 from decent.schedule import stream
 from decent.simulation import simulate
 from decent.simulation.ideal.engine import Engine, initial_state
 from decent.simulation.ideal.events import Superposed
 from decent.tasks.convex import ZeroObjective
 from decent.topology import Topology, family
+from experiments.tools.reproduce import Progress
 
 Figures = dict[str, Any]
 Floats = NDArray[np.float64]

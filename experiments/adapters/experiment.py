@@ -12,8 +12,9 @@ import runs
 import texts
 from small_language_model import make_base
 
-from decent.dev.reproduce import Progress, style
 from decent.model.devices import torch_threads
+from decent.observe import style
+from experiments.tools.reproduce import Progress
 
 Figures = dict[str, Any]
 APART = "merged once"

@@ -13,9 +13,10 @@ from typing import Any
 
 import convex
 
-from decent.dev.reproduce import Progress, style
+from decent.observe import style
 from decent.tasks.ridge import Ridge
 from decent.topology import family
+from experiments.tools.reproduce import Progress
 
 Figures = dict[str, Any]
 

@@ -16,12 +16,13 @@ from typing import Any
 
 import convex
 
-from decent.dev.reproduce import Progress, style
+from decent.observe import style
 from decent.simulation.rounds import ADOM, MSDA, Continuized
 from decent.tasks.convex import Convex
 from decent.tasks.logistic import Logistic
 from decent.tasks.ridge import Ridge
 from decent.topology import Topology, family
+from experiments.tools.reproduce import Progress
 
 TASKS = {"ridge": Ridge, "logistic": Logistic}
 NAMES = {

@@ -13,10 +13,11 @@ from typing import Any
 
 import convex
 
-from decent.dev.reproduce import Progress, style
+from decent.observe import style
 from decent.tasks.ridge import Ridge
 from decent.topology import Topology, family
 from decent.topology.optimize import optimize
+from experiments.tools.reproduce import Progress
 
 Figures = dict[str, Any]
 

@@ -8,10 +8,11 @@ from typing import Any
 
 import convex
 
-from decent.dev.reproduce import Progress, style
+from decent.observe import style
 from decent.simulation.rounds import MSDA
 from decent.tasks.ridge import Ridge
 from decent.topology import family
+from experiments.tools.reproduce import Progress
 
 Figures = dict[str, Any]
 CLAIMED = 14.0

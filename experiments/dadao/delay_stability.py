@@ -23,13 +23,14 @@ import convex
 import numpy as np
 from numpy.typing import NDArray
 
-from decent.dev.reproduce import Progress, style
 from decent.dynamics import Acid, Dadao, Diloco, Dynamics, Gasloc, Gossip, Noloco
+from decent.observe import style
 from decent.schedule import Poisson, stream
 from decent.simulation import Cluster, Network, Pace
 from decent.testing import cluster
 from decent.topology import Link, Topology, family
 from decent.worker import Limits, Worker
+from experiments.tools.reproduce import Progress
 
 Figures = dict[str, Any]
 Floats = NDArray[np.float64]

@@ -35,13 +35,14 @@ from numpy.typing import NDArray
 from scipy.integrate import solve_ivp
 from scipy.optimize import brentq
 
-from decent.dev.reproduce import Progress, style
 from decent.dynamics import Dadao, System
+from decent.observe import style
 from decent.schedule import stream
 from decent.simulation.ideal.engine import Engine, initial_state
 from decent.simulation.ideal.events import Superposed
 from decent.tasks.ridge import Quadratic
 from decent.topology import Topology, family
+from experiments.tools.reproduce import Progress
 
 Figures = dict[str, Any]
 Floats = NDArray[np.float64]

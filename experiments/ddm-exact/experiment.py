@@ -18,13 +18,14 @@ import torch
 from exact import Empirical, Exact, GaussianMixture
 from torch import Tensor
 
-from decent.dev.reproduce import Progress, style
 from decent.errors import InputError
 from decent.experts.data import sources
 from decent.experts.model.ensemble import Ensemble, Guided
 from decent.experts.model.flow import COSINE, LINEAR, AsVelocity, Model, Prediction, add_noise
 from decent.experts.model.flow import Path as NoisePath
 from decent.experts.model.sampling import sample
+from decent.observe import style
+from experiments.tools.reproduce import Progress
 
 Figures = dict[str, Any]
 Check = tuple[str, str, float, bool]

@@ -15,8 +15,9 @@ import merges
 import people
 import torch
 
-from decent.dev.reproduce import Progress, style
 from decent.experts.output import picture_grid
+from decent.observe import style
+from experiments.tools.reproduce import Progress
 
 Figures = dict[str, Any]
 PICTURES = Path("runs/ddm-holders")

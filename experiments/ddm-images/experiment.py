@@ -14,7 +14,8 @@ from typing import Any
 import msgspec
 from clothes_trials import Figures, Trial, load_judge, run_trial
 
-from decent.dev.reproduce import Progress, style
+from decent.observe import style
+from experiments.tools.reproduce import Progress
 
 DEFAULT = "experts from a common model"
 DISTANCE = "Fréchet distance"

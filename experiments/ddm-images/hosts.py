@@ -33,9 +33,9 @@ import uplinks  # noqa: E402
 from stored_tables import Row, store_rows  # noqa: E402
 from uplinks import Uplink  # noqa: E402
 
-from decent.dev.testbed import Testbed  # noqa: E402
-from decent.dev.testbed.hosts import run_tool  # noqa: E402
 from decent.experts.training.evaluation import evaluate  # noqa: E402
+from experiments.tools.testbed import Testbed  # noqa: E402
+from experiments.tools.testbed.hosts import run_tool  # noqa: E402
 
 HOSTS = "abcd"
 SETTINGS = """

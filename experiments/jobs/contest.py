@@ -13,7 +13,7 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 from searches import descend
 
-from decent.dev.reproduce.provenance import (
+from experiments.tools.reproduce.provenance import (
     KeptResults,
     describe_commit,
     digest_code,

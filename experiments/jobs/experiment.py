@@ -12,8 +12,9 @@ from jobs.contest import STORED, Contest
 from jobs.runs import RIVALS, Frozen, Job, Run
 from jobs.standings import NAMES, Figures
 
-from decent.dev.reproduce import Progress, style
-from decent.dev.reproduce.provenance import KeptResults
+from decent.observe import style
+from experiments.tools.reproduce import Progress
+from experiments.tools.reproduce.provenance import KeptResults
 
 COLOURS = {"default": style.VERMILION, "gossip": style.ORANGE}
 LONGEST = 1.25

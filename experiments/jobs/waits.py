@@ -20,7 +20,7 @@ from jobs.contest import STORED, Contest  # noqa: E402
 from jobs.runs import Job, Run  # noqa: E402
 from stored_tables import Row, store_rows  # noqa: E402
 
-from decent.dev.reproduce.provenance import KeptResults  # noqa: E402
+from experiments.tools.reproduce.provenance import KeptResults  # noqa: E402
 
 SETTINGS = tomllib.loads((HERE / "run.toml").read_text())["full"]
 SEEDS = SETTINGS["seeds"]

@@ -14,8 +14,8 @@ import numpy as np
 from methods import published
 from methods.cells import Cell, Result, alone, together
 
-from decent.dev.reproduce import style
-from decent.dev.reproduce.provenance import KeptResults, digest_experiment
+from decent.observe import style
+from experiments.tools.reproduce.provenance import KeptResults, digest_experiment
 
 SEARCH_SEED = 100
 GOSSIP = "averaging=gossip"

@@ -36,11 +36,11 @@ import uplinks
 from methods import trainer_script
 from uplinks import Uplink
 
-from decent.dev.reproduce.provenance import describe_commit
-from decent.dev.testbed.hosts import run_tool
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
 from decent.observe.traces import read_events
+from experiments.tools.reproduce.provenance import describe_commit
+from experiments.tools.testbed.hosts import run_tool
 
 SCRIPT = Path(trainer_script.__file__)
 STORED = SCRIPT.with_name("hosts.json")

@@ -32,9 +32,9 @@ from stored_tables import Row, store_rows  # noqa: E402
 from uplinks import Uplink  # noqa: E402
 
 from decent.config.averaging import DEFAULTS  # noqa: E402
-from decent.dev.testbed.hosts import run_tool  # noqa: E402
 from decent.files.run_folder import RunFolder  # noqa: E402
 from decent.files.writing import read_json  # noqa: E402
+from experiments.tools.testbed.hosts import run_tool  # noqa: E402
 
 SCRIPT = str(HERE / "gpt_script.py")
 DECENT = sys.executable, "-m", "decent"

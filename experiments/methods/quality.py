@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from trainings import Cell, loss_alone, loss_together
 
-from decent.dev.reproduce import style
+from decent.observe import style
 
 SEEDS_ALONE = 6
 

@@ -25,12 +25,12 @@ import virtual_workers
 from trainings import Cell, loss_together
 
 from decent.compat.tape import Rules
-from decent.dev.reproduce.provenance import describe_commit
 from decent.learning import scaled_rates
 from decent.runtime.attached.step_size import StepSize
 from decent.runtime.replay.earlier_rules import use_earlier_rules
 from decent.worker import Worker
 from decent.worker.continuous import drift, replica, shares, step_size
+from experiments.tools.reproduce.provenance import describe_commit
 
 Change = AbstractContextManager[Any]
 

@@ -30,13 +30,13 @@ from methods.experiment import GOSSIP, Choice, Trainings, mean_of  # noqa: E402
 from stored_tables import Row, store_rows  # noqa: E402
 
 from decent.compat.tape import Rules  # noqa: E402
-from decent.dev.reproduce.provenance import (  # noqa: E402
+from decent.worker.costs import Costs  # noqa: E402
+from decent.worker.gossip.choice import RANK_WORK, SOONER  # noqa: E402
+from experiments.tools.reproduce.provenance import (  # noqa: E402
     KeptResults,
     digest_code,
     digest_experiment,
 )
-from decent.worker.costs import Costs  # noqa: E402
-from decent.worker.gossip.choice import RANK_WORK, SOONER  # noqa: E402
 
 CELL = Cell("wide", batch=8, lr=0.0012, workers=4, steps=240, bits=0.03, pieces=0)
 SEEDS = 1, 2, 3

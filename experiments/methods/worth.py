@@ -11,8 +11,8 @@ from typing import Any
 from methods.rivals import Run, data_parallel_s
 from methods.worth_search import Alone, Runs
 
-from decent.dev.reproduce import style
-from decent.dev.reproduce.provenance import KeptResults
+from decent.observe import style
+from experiments.tools.reproduce.provenance import KeptResults
 
 Row = dict[str, Any]
 LIMIT = "data parallel, free network"

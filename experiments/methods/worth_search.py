@@ -12,7 +12,12 @@ import numpy as np
 import virtual_workers
 from methods.rivals import RIVALS, ROUND_TRIP_S, Result, Run
 
-from decent.dev.reproduce.provenance import PACKAGE, KeptResults, digest_code, digest_experiment
+from experiments.tools.reproduce.provenance import (
+    PACKAGE,
+    KeptResults,
+    digest_code,
+    digest_experiment,
+)
 
 SEARCH_SEED = 100
 RUNG = 1.6

@@ -10,8 +10,8 @@ from typing import Any
 
 from parties import DIRICHLET, METHODS, Result, Run
 
-from decent.dev.reproduce import style
-from decent.dev.reproduce.provenance import KeptResults, digest_experiment
+from decent.observe import style
+from experiments.tools.reproduce.provenance import KeptResults, digest_experiment
 
 Row = dict[str, Any]
 SEARCH_SEED = 100

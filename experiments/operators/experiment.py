@@ -22,12 +22,13 @@ import torch
 
 from decent import config as configs
 from decent import merge
-from decent.dev.reproduce import Progress, style
 from decent.merge.joint import Joint, merge_vectors
 from decent.merge_files import data_merge
 from decent.model.vector import learnable_parameters
+from decent.observe import style
 from decent.simulation.ideal.run import IdealRun
 from decent.topology import one_peer_exponential
+from experiments.tools.reproduce import Progress
 
 Figures = dict[str, Any]
 Rows = np.ndarray[Any, Any]

@@ -17,10 +17,10 @@ import numpy as np
 from safetensors.numpy import load_file
 
 from decent.dev.chaos.task import PacedTask
-from decent.dev.testbed import Testbed
 from decent.files.run_folder import RunFolder
 from decent.observe.traces import find_exchanges, read_events
 from decent.topology import Topology, save
+from experiments.tools.testbed import Testbed
 
 Figures = dict[str, Any]
 

@@ -10,9 +10,10 @@ from typing import Any
 import emulated
 
 from decent import config as configs
-from decent.dev.reproduce import Progress, style
+from decent.observe import style
 from decent.plan.forecast import forecast
 from decent.topology import Link, family, recommended_rate
+from experiments.tools.reproduce import Progress
 
 Figures = dict[str, Any]
 

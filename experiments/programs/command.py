@@ -16,7 +16,7 @@ from programs.data import write_data
 from programs.environment import Environment
 from programs.trial import Trial, run_trial
 
-from decent.dev.reproduce.table import markdown
+from experiments.tools.reproduce.table import markdown
 
 PAGE = ROOT / "docs" / "trainers.md"
 RESULTS = HERE / "results" / "comparisons.json"

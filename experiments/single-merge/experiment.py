@@ -15,7 +15,8 @@ from typing import Any
 
 import merges
 
-from decent.dev.reproduce import Progress, style
+from decent.observe import style
+from experiments.tools.reproduce import Progress
 
 Figures = dict[str, Any]
 SEARCH = 100

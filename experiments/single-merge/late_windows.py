@@ -12,7 +12,8 @@ from typing import Any
 import merges
 import numpy as np
 
-from decent.dev.reproduce import Progress, style
+from decent.observe import style
+from experiments.tools.reproduce import Progress
 
 Figures = dict[str, Any]
 PARTS = 10

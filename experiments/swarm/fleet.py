@@ -17,9 +17,9 @@ from typing import Any
 
 import uplinks
 
-from decent.dev.testbed import Testbed
-from decent.dev.testbed.hosts import run_tool
 from decent.files.run_folder import RunFolder
+from experiments.tools.testbed import Testbed
+from experiments.tools.testbed.hosts import run_tool
 
 POLL_S = 0.1
 ONE_THREAD = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}

@@ -20,9 +20,9 @@ from methods import trainer_script
 from methods.hosts import held_out_loss
 from uplinks import Uplink
 
-from decent.dev.testbed.hosts import run_tool
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
+from experiments.tools.testbed.hosts import run_tool
 
 HOSTS = 8
 SLOW = 4

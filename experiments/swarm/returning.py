@@ -23,7 +23,7 @@ from fleet import Fleet, run_script
 from stored_tables import Row
 from uplinks import Uplink
 
-from decent.dev.testbed.hosts import run_tool
+from experiments.tools.testbed.hosts import run_tool
 
 METHODS = {"gossip": ["--averaging", "gossip"], "default": []}
 SEEDS = 0, 1, 2

@@ -12,17 +12,17 @@ from typing import IO
 import pytest
 from cli.conftest import COMMAND, decent
 
-from decent.dev.testbed import Testbed
 from decent.errors import InputError
 from decent.inputs.host_list import parse_hosts
 from decent.observe.traces import Event
 from decent.plan.links import measure, read_bandwidths
 from decent.topology import Link, family, load
 from decent.transport.configured import REMOTE_KIB
+from experiments.tools.testbed import Testbed
 
 SSH = """
 import os, sys
-from decent.dev.testbed.hosts import command_on_host
+from experiments.tools.testbed.hosts import command_on_host
 
 if sys.argv[1] == "-G":
     print("hostname", os.environ[sys.argv[2]].split()[1])

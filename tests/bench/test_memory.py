@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from decent.dev.bench.memory import bench_memory
+from experiments.tools.bench.memory import bench_memory
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
 

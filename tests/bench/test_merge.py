@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from decent.dev.bench.merge import bench_merge
 from decent.errors import ConfigError
+from experiments.tools.bench.merge import bench_merge
 
 
 @pytest.mark.parametrize(

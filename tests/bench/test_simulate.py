@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from decent.dev.bench.simulate import measure_whole_runs, train_plain_dpsgd
+from experiments.tools.bench.simulate import measure_whole_runs, train_plain_dpsgd
 
 
 def test_the_plain_loop_learns() -> None:

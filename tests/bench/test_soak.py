@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from decent.dev.bench.soak import bench_soak
 from decent.errors import ConfigError
+from experiments.tools.bench.soak import bench_soak
 
 
 @pytest.mark.long

@@ -52,7 +52,6 @@ RUNS = {
     "experts learn": ["experts", "learn", "photos", "--base", "owner/model"],
     "experts combine": ["experts", "combine", "anna"],
     "experts export": ["experts", "export", "ensemble"],
-    "dev reproduce": ["dev", "reproduce", "dadao-star", "--fast"],
 }
 
 
@@ -102,7 +101,7 @@ def test_existing_files_are_not_replaced(command: str, crowded: Path) -> None:
     assert "exists" in refused([*line, option, name], crowded, option)
 
 
-@pytest.mark.parametrize("command", [name for name in RUNS if name != "dev reproduce"])
+@pytest.mark.parametrize("command", RUNS)
 def test_folders_of_other_runs_are_not_used(command: str, crowded: Path) -> None:
     assert "not empty" in refused([*RUNS[command], "-o", "used"], crowded)
     assert "is a file" in refused([*RUNS[command], "-o", "file"], crowded)

@@ -10,10 +10,10 @@ import pytest
 from real.conftest import project  # noqa: F401
 from real.runs import Project
 
-from decent.dev.reproduce.experiment import find_experiment
 from decent.model.devices import torch_threads
 from decent.worker import Worker
 from decent.worker.continuous.drift import describe_drift
+from experiments.tools.reproduce.experiment import find_experiment
 
 # ruff: noqa: F811
 MODULES = find_experiment("quality").function("measure").__globals__

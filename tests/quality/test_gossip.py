@@ -6,8 +6,8 @@ import msgspec
 import numpy as np
 import pytest
 
-from decent.dev.reproduce.experiment import find_experiment
 from decent.model.devices import torch_threads
+from experiments.tools.reproduce.experiment import find_experiment
 
 METHODS = find_experiment("methods")
 SETTINGS = METHODS.settings(fast=False)

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from decent.dev.reproduce.experiment import CheckResult, check_figures, find_experiment
 from decent.learning.scaled_rates import ScaledRates
 from decent.model.devices import torch_threads
 from decent.worker.continuous import replica, sender, shares
 from decent.worker.continuous.budget import SendBudget
+from experiments.tools.reproduce.experiment import CheckResult, check_figures, find_experiment
 
 GUARD = find_experiment("quality")
 CELLS = GUARD.settings(fast=False)["cells"]

@@ -10,11 +10,10 @@ from pathlib import Path
 import pytest
 from searches import descend
 
-from decent.dev.reproduce.experiment import Experiment, experiments, find_experiment
-from decent.dev.reproduce.provenance import KeptResults
-from decent.dev.reproduce.run import readme_with
+from experiments.tools.reproduce.experiment import HOME, Experiment, experiments, find_experiment
+from experiments.tools.reproduce.provenance import KeptResults
+from experiments.tools.reproduce.run import readme_with
 
-HOME = Path(__file__).resolve().parents[2] / "experiments"
 EXPERIMENTS = experiments()
 
 
@@ -52,9 +51,8 @@ def test_each_folder_is_in_the_list() -> None:
     assert {each.folder.name for each in EXPERIMENTS} <= set(listed)
 
 
-@pytest.mark.parametrize("name", ["dadao-star", "experiments/dadao-star/"])
-def test_a_part_is_found_by_its_name_and_by_its_former_folder(name: str) -> None:
-    assert find_experiment(name) == Experiment(HOME / "dadao", "dadao_star")
+def test_a_part_is_found_by_its_name() -> None:
+    assert find_experiment("dadao-star") == Experiment(HOME / "dadao", "dadao_star")
 
 
 def test_a_missed_aim_is_shown_below_the_table() -> None:

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from decent.dev.reproduce import provenance
-from decent.dev.reproduce.provenance import KeptResults, describe_commit, digest_experiment
+from experiments.tools.reproduce import provenance
+from experiments.tools.reproduce.provenance import KeptResults, describe_commit, digest_experiment
 
 
 @pytest.mark.parametrize(
@@ -16,6 +16,7 @@ from decent.dev.reproduce.provenance import KeptResults, describe_commit, digest
         ("decent/worker/rule.py", True),
         ("experiments/own/experiment.py", True),
         ("experiments/shared.py", True),
+        ("experiments/tools/testbed/switch.py", True),
         ("experiments/own/README.md", False),
         ("experiments/other/experiment.py", False),
     ],
@@ -24,7 +25,13 @@ def test_a_result_is_computed_again_if_its_code_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, file: str, is_code: bool
 ) -> None:
     monkeypatch.setattr(provenance, "PACKAGE", tmp_path / "decent")
-    for folder in ("decent/worker", "experiments/own", "experiments/other"):
+    monkeypatch.setattr(provenance, "TOOLS", tmp_path / "experiments/tools")
+    for folder in (
+        "decent/worker",
+        "experiments/tools/testbed",
+        "experiments/own",
+        "experiments/other",
+    ):
         (tmp_path / folder).mkdir(parents=True)
 
     def result_with(text: str) -> str:
@@ -42,5 +49,5 @@ def test_a_line_without_code_or_end_is_not_used(tmp_path: Path, line: str) -> No
     assert KeptResults(tmp_path / "kept.jsonl").get("code", ["text"], lambda: 2) == 2
 
 
-def test_an_installed_package_has_no_commit(tmp_path: Path) -> None:
+def test_a_folder_without_git_has_no_commit(tmp_path: Path) -> None:
     assert describe_commit(tmp_path) == "unknown"

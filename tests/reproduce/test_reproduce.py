@@ -1,4 +1,4 @@
-"""`decent dev reproduce` on a tiny experiment: what it writes, and which folders it refuses."""
+"""`python -m experiments reproduce` on a tiny experiment: what it writes, and what it refuses."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from decent.cli import main
-from decent.dev.reproduce.experiment import Experiment, check_figures, find_figure
-from decent.dev.reproduce.table import format_cell
 from decent.errors import ConfigError
+from experiments.__main__ import main
+from experiments.tools.reproduce.experiment import Experiment, check_figures, find_figure
+from experiments.tools.reproduce.table import format_cell
 
 RUN = """
 title = "A tiny experiment"
@@ -44,7 +44,7 @@ def measure(settings, progress):
     return {"products": products, "kept": settings["other"] == "kept", "table": table}
 
 def plot(figures, folder):
-    from decent.dev.reproduce import style
+    from decent.observe import style
     figure, axes = style.panels(1)
     style.line(axes, [1, 2], [1, figures["products"][0]], "products")
     style.finish(axes, x="one", y="two", log="xy")
@@ -61,14 +61,14 @@ def tiny(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     files = {"run.toml": RUN, "expect.toml": EXPECT, "experiment.py": PROGRAM, "README.md": README}
     for name, text in files.items():
         (folder / name).write_text(text)
-    monkeypatch.setattr("decent.inputs.finder.included_folder", lambda name: tmp_path / name)
+    monkeypatch.setattr("experiments.tools.reproduce.experiment.HOME", folder.parent)
     (tmp_path / "here").mkdir()
     monkeypatch.chdir(tmp_path / "here")
     return folder
 
 
 def reproduce(*arguments: str) -> Result:
-    return CliRunner().invoke(main, ["dev", "reproduce", *arguments], prog_name="decent")
+    return CliRunner().invoke(main, ["reproduce", *arguments])
 
 
 def figures(folder: Path) -> dict[str, Any]:
@@ -166,6 +166,14 @@ def test_a_broken_folder_is_refused(tiny: Path, file: str, text: str, message: s
     assert done.exit_code == 2
     assert message in done.stderr
     assert not (tiny / "results").exists()
+
+
+def test_a_folder_that_cannot_be_created_is_refused_before_the_run(tiny: Path) -> None:
+    Path("file").write_text("precious")
+    done = reproduce("tiny-sum", "-o", "file/out")
+    assert done.exit_code == 2
+    assert "multiplying" not in done.stderr
+    assert Path("file").read_text() == "precious"
 
 
 def test_an_interrupted_run_writes_nothing(tiny: Path) -> None:

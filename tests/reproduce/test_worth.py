@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from decent.dev.reproduce.table import markdown
+from experiments.tools.reproduce.table import markdown
 
 ROOT = Path(__file__).parents[2]
 

@@ -17,7 +17,6 @@ from decent.cli import main
 from decent.cli.old import aliases as old_commands
 from decent.compat import aliases, renamed
 from decent.compat.tape import Rules
-from decent.dev.reproduce.experiment import find_experiment
 from decent.worker import Limits
 
 
@@ -71,11 +70,6 @@ print(Communicator.__module__, network.__name__)
     package = "decent.runtime.communicator"
     assert printed == [f"{package}.communicator {package}.network"]
     assert warnings == [f"{package}.Communicator is now {package}.communicator.Communicator"]
-
-
-def test_the_name_of_a_removed_experiment_runs_its_replacement() -> None:
-    for old, new in aliases.EXPERIMENTS.items():
-        assert find_experiment(old).name == new
 
 
 def test_the_modules_of_a_package_move_with_it() -> None:

@@ -159,4 +159,4 @@ def test_the_other_commands(make: Make) -> None:
     machine.run("report run -o report.html")
     machine.run("merge run/merged.safetensors run/merged.safetensors -o both.safetensors")
     machine.run("plan --check")
-    assert "needs Linux" in machine.run("dev testbed ring", code=2)
+    assert "needs Linux" in machine.run("dev chaos", code=2)

@@ -11,14 +11,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cli.conftest import COMMAND, decent
 from click.testing import CliRunner
 
-from decent.cli import main
-from decent.dev.testbed import Testbed
-from decent.dev.testbed.hosts import NAMESPACES
 from decent.errors import InputError
 from decent.topology import Link, family
+from experiments.__main__ import main
+from experiments.tools.testbed import Testbed
+from experiments.tools.testbed.hosts import NAMESPACES
 
 pytestmark = pytest.mark.real
 
@@ -47,7 +46,7 @@ for _ in range(5):
     best = min(best, time.perf_counter() - start)
 print(best)
 """
-BED = ("dev", "testbed", "ring", "-n", "2")
+BED = ("testbed", "ring", "-n", "2")
 
 
 @pytest.fixture(scope="module")
@@ -77,12 +76,11 @@ def namespaces(number: str) -> list[Path]:
 
 
 def start(*command: str) -> tuple[subprocess.Popen[str], str]:
-    """Start `decent dev testbed` with a command that prints "ready", and wait until it has on all
-    hosts.
+    """Start a testbed with a command that prints "ready", and wait until it has on all hosts.
 
     Return the process, and the number of the testbed.
     """
-    line = [sys.executable, "-c", COMMAND, *BED, "--", *command]
+    line = [sys.executable, "-m", "experiments", *BED, "--", *command]
     pipe = subprocess.PIPE
     process = subprocess.Popen(line, stdin=pipe, stdout=pipe, stderr=pipe, text=True)
     assert process.stdout is not None
@@ -120,7 +118,7 @@ def test_two_testbeds_are_separate(bed: Testbed) -> None:
 @pytest.mark.usefixtures("bed")
 def test_a_command_runs_on_each_host() -> None:
     script = "ip -4 -o address; echo {me}/{n} {address} {first}; exit {me}"
-    done = decent(*BED, "--", "sh", "-c", script)
+    done = CliRunner().invoke(main, [*BED, "--", "sh", "-c", script])
     assert done.exit_code == 1
     for me, address in enumerate(("10.77.0.1", "10.77.0.2")):
         lines = [line for line in done.output.splitlines() if line.startswith(f"{me} │")]
@@ -165,6 +163,6 @@ def test_hosts_of_a_killed_testbed_are_removed_by_the_next(bed: Testbed, tmp_pat
 
 def test_a_testbed_without_root_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.geteuid", lambda: 1000)
-    done = decent(*BED)
+    done = CliRunner().invoke(main, BED)
     assert done.exit_code == 2
     assert "a testbed needs root" in done.output

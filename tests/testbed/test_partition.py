@@ -13,12 +13,12 @@ import pytest
 from launcher.averaging import Probe, check_one_model, hears, options_for, until
 from launcher.jobs import PATIENCE_S
 
-from decent.dev.testbed import Testbed
 from decent.errors import InputError
 from decent.files.run_folder import RunFolder
 from decent.observe.audit.balance import audit
 from decent.observe.audit.ledgers import read_entries
 from decent.topology import Link, family
+from experiments.tools.testbed import Testbed
 
 pytestmark = pytest.mark.long
 

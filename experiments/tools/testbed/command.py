@@ -1,4 +1,4 @@
-"""`decent dev testbed`: emulate the hosts and links of a topology on this machine."""
+"""`python -m experiments testbed`: emulate the hosts and links of a topology on this machine."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from decent.cli import options
 from decent.system import require_linux
 
 if TYPE_CHECKING:
-    from decent.dev.testbed import Testbed
+    from experiments.tools.testbed import Testbed
 
 
 @click.command(short_help="Emulate the hosts and links of a topology.")
@@ -39,15 +39,15 @@ def testbed(
     by typing. This command needs root.
 
     \b
-      decent dev testbed wan8
-      decent dev testbed wan8 -- ping -c 3 {first}
-      decent dev testbed ring -n 4 --link latency=40ms --link bandwidth=100Mbit
+      python -m experiments testbed wan8
+      python -m experiments testbed wan8 -- ping -c 3 {first}
+      python -m experiments testbed ring -n 4 --link latency=40ms --link bandwidth=100Mbit
     """
-    require_linux("decent dev testbed")
+    require_linux("python -m experiments testbed")
     from decent.cli.group import INTERRUPTED
     from decent.cli.topology import find_topology
-    from decent.dev.testbed import DEFAULT_LINK, Testbed, update_link
     from decent.runtime.shared.processes import stop_signals_as_interrupts
+    from experiments.tools.testbed import DEFAULT_LINK, Testbed, update_link
 
     emulated = Testbed(find_topology(which, workers, None), update_link(DEFAULT_LINK, link))
     with stop_signals_as_interrupts(), emulated as bed:
@@ -64,8 +64,8 @@ def testbed(
 
 def _read_commands(bed: Testbed) -> None:
     """Change the links as the user types commands, until the end of input."""
-    from decent.dev.testbed import COMMANDS
     from decent.errors import InputError
+    from experiments.tools.testbed import COMMANDS
 
     shell = f"ip netns exec {bed.names[0]} unshare --pid --fork --mount-proc bash"
     click.echo(f"\na shell on a host: {shell}\ncommands here: {', '.join(COMMANDS)}", err=True)

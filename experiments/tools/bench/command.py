@@ -1,7 +1,7 @@
-"""`decent dev bench`: measure decent on this machine, next to an alternative in the same run.
+"""`python -m experiments bench`: measure decent on this machine.
 
-Each measurement is a function in the module of its name in `decent.dev.bench`. The command's
-options are the arguments of that function, in the same order.
+Each measurement is a function in the module of its name in this package. The command's options are
+the arguments of that function, in the same order.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from decent.system import require_linux
 
 @click.group(cls=CommandGroup, short_help="Measure how fast decent is on this machine.")
 def bench() -> None:
-    """Measure how fast decent is on this machine. Each command also measures an alternative, and
-    prints medians and ratios."""
+    """Measure how fast decent is on this machine. Each command also measures what it is
+    compared with."""
 
 
 def measurement(name: str, text: str, *options: click.Option, progress: bool = False) -> None:
     """Add the benchmark `name` as a subcommand. With `progress`, it gets a callback that prints."""
 
     def measure(as_json: bool, **given: Any) -> None:
-        require_linux("decent dev bench")
-        module = "decent.experts.benchmark" if name == "experts" else f"decent.dev.bench.{name}"
-        function = getattr(importlib.import_module(module), f"bench_{name}")
+        require_linux("python -m experiments bench")
+        module = importlib.import_module(f"experiments.tools.bench.{name}")
+        function = getattr(module, f"bench_{name}")
         arguments = [given[str(option.name)] for option in options]
         if progress:
             arguments.append(partial(click.echo, err=True))
@@ -67,12 +67,12 @@ def option(name: str, default: Any, text: str, *choices: str) -> click.Option:
         flags = ["-n", "--workers"]
     elif isinstance(default, bool):
         flags = [f"--{name}/--no-{name}"]
+    repeatable = isinstance(default, tuple)
     kind: Any = None
     if choices:
         kind = click.Choice(choices)
-    elif type(default) is int:
+    elif type(default[0] if repeatable else default) is int:
         kind = COUNT
-    repeatable = isinstance(default, tuple)
     if repeatable:
         text += "  Repeatable."
     return click.Option(
@@ -83,46 +83,13 @@ def option(name: str, default: Any, text: str, *choices: str) -> click.Option:
 params = partial(option, "params", text="Number of float32 parameters.")
 rounds = partial(option, "rounds", text="Number of repetitions.")
 workers = partial(option, "workers", text="Number of workers.")
-batch_size = partial(option, "batch-size", text="Samples in a batch.")
-threads = partial(option, "threads", 1, text="Threads that torch uses.")
 
-measurement(
-    "gossip",
-    "Compare a training loop with gossip and without. Two real workers on this machine train a "
-    "large MLP both ways, in turn. In the case `spare` the second worker only answers, which "
-    "leaves a core free.",
-    option("case", "packed", "packed: both workers train; spare: only one.", "packed", "spare"),
-    params(25_000_000),
-    batch_size(64),
-    option("steps", 20, "Steps in a repetition, each way."),
-    rounds(4),
-    option("rate", 1.0, "Exchanges per step and worker."),
-    option("device", "cpu", "Device to train on, such as cuda."),
-    option("dtype", "float32", "Type of the parameters.", "float32", "bfloat16", "float16"),
-    option("averaging", "pairs", "all: continuous means, which have no rate.", "pairs", "all"),
-)
 measurement(
     "round",
     "Measure what one round with one peer costs a processor, next to adding two vectors: for each "
     "code of continuous means, and for gossip in one bit.",
     params(25_000_000),
     rounds(9),
-)
-measurement(
-    "start",
-    "Measure the start of a run. The time until all workers of this machine have done their first "
-    "step, next to the time that `import torch` takes.",
-    workers(8),
-    rounds(5),
-)
-measurement(
-    "overhead",
-    "Compare a script under decent and alone. An unchanged script trains an MLP with `python` and "
-    "with one worker of `decent launch`, in turn, with no variable for threads set.",
-    params(25_000_000),
-    batch_size(256),
-    option("steps", 20, "Steps in a repetition, each way."),
-    rounds(5),
 )
 measurement(
     "memory",
@@ -136,34 +103,11 @@ measurement(
 )
 measurement(
     "simulate",
-    "Compare the ideal simulation with simpler programs. DADAO is compared with a loop over single "
-    "events, and a thousand models with plain training.",
-    rounds(5),
-    workers(1024),
-    threads(),
-    click.Option(
-        ["--most"], type=COUNT, help="Also measure how time grows, from 64 workers to this number."
-    ),
-    click.Option(
-        ["--simulators"],
-        type=COUNT,
-        multiple=True,
-        help="Instead, measure time and memory of network, ideal, dpsgd and a plain loop on a ring "
-        "of this many workers.  Repeatable.",
-    ),
+    "Measure the time and memory of the simulators. network, ideal, dpsgd and a plain loop train "
+    "digits on a ring.",
+    workers((100, 1000)),
+    option("threads", 1, "Threads that torch uses."),
     progress=True,
-)
-measurement(
-    "exchange",
-    "Compare an exchange with torch.distributed. Two processes exchange a vector: decent through "
-    "shared memory and over TCP, gloo by all-reduce and by send and receive.",
-    params(25_000_000),
-    rounds(7),
-    option("dynamics", "gossip", "Gossip method.", "gossip", "a2cid2"),
-    click.Option(["--chunk-kib"], type=COUNT, help="Size of a chunk in KiB.  [as in a run]"),
-    option("codec", ("exact", "bf16"), "Compression over TCP."),
-    option("ledger", True, "Write a ledger, as runs do."),
-    option("peer", ("gloo",), "Library to compare with.", "gloo", "hivemind"),
 )
 measurement(
     "merge",
@@ -174,33 +118,6 @@ measurement(
     option("mbps", (100.0,), "Bandwidth of each link in Mbit/s."),
     option("round-trip-ms", 80.0, "Round trip of each link in ms."),
     progress=True,
-)
-measurement(
-    "relay",
-    "Measure the relay. A sender and a receiver on this machine are connected directly, through a "
-    "relay, and through a program that copies in a loop.",
-    option("mb", 1000, "Data to send each time, in MB."),
-    rounds(5),
-)
-measurement(
-    "files",
-    "Compare `decent merge` with a simple program. That one reads all models into memory, and "
-    "writes the result.",
-    option("models", 8, "Number of models."),
-    option("mb", 500, "Size of each model in MB."),
-    option("method", "mean", "Merge method, as in `decent merge`."),
-    rounds(3),
-    progress=True,
-)
-measurement(
-    "experts",
-    "Compare diffusion experts with one dense model. One of eight experts is compared with one "
-    "forward pass of a model of the same size, and all eight with eight forward passes.",
-    option("network", "dit", "Network of the experts.", "mlp", "dit"),
-    option("width", 96, "Width of the network."),
-    batch_size(256),
-    rounds(7),
-    threads(),
 )
 measurement(
     "soak",

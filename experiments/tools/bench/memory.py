@@ -17,9 +17,9 @@ from statistics import median
 
 import psutil
 
-from decent.dev.bench.overhead import SCRIPT
 from decent.errors import RuntimeFault
 
+SCRIPT = Path(__file__).with_name("plain_script.py")
 BATCH_SIZE = 8
 POLL_S = 0.5
 TIMES = "times.json"

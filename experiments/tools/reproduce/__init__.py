@@ -1,6 +1,6 @@
-"""Repeat the experiments of papers: `decent dev reproduce NAME`.
+"""Repeat the experiments of papers: `python -m experiments reproduce NAME`.
 
-An experiment is a folder in `experiments/`. It imports decent, and decent loads it by its path.
+An experiment is a folder in `experiments/`. It is loaded by its path.
 
     README.md       what the paper says, what was measured, and the plots
     run.toml        title, claim, and the settings of a full and of a fast run
@@ -8,12 +8,16 @@ An experiment is a folder in `experiments/`. It imports decent, and decent loads
     experiment.py   measure(settings, progress) returns figures; plot(figures, folder) draws them
     results/        figures.json and the plots of a full run, which the README shows
 
-`style`, which experiments import, is the style of all plots.
+`decent.observe.style` is the style of all plots.
 """
 
-from decent.dev.reproduce.experiment import CheckResult, Experiment, experiments, find_experiment
-from decent.dev.reproduce.run import ExperimentResult, Progress, reproduce
-from decent.observe import style
+from experiments.tools.reproduce.experiment import (
+    CheckResult,
+    Experiment,
+    experiments,
+    find_experiment,
+)
+from experiments.tools.reproduce.run import ExperimentResult, Progress, reproduce
 
 __all__ = [
     "CheckResult",
@@ -24,4 +28,3 @@ __all__ = [
     "find_experiment",
     "reproduce",
 ]
-__all__ += ["style"]

@@ -21,13 +21,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from decent.dev.testbed import hosts
-from decent.dev.testbed.netem import Netem
-from decent.dev.testbed.switch import Switch
 from decent.errors import ConfigError, RuntimeFault, did_you_mean
 from decent.launcher.hosts import relay_output
 from decent.topology import Edge, Link, Topology
 from decent.topology.links import DEFAULT_LINK, all_links, update_link
+from experiments.tools.testbed import hosts
+from experiments.tools.testbed.netem import Netem
+from experiments.tools.testbed.switch import Switch
 
 __all__ = ["COMMANDS", "DEFAULT_LINK", "Testbed", "update_link"]
 GRACE_S = 10.0

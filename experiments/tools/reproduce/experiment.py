@@ -25,13 +25,13 @@ from typing import Any
 
 import msgspec
 
-from decent.compat.aliases import EXPERIMENTS
-from decent.compat.renamed import warn_about_flag
 from decent.config import Strict
-from decent.errors import ConfigError, InputError
+from decent.errors import ConfigError, InputError, did_you_mean
 from decent.inputs import finder, toml
 
 Settings = dict[str, Any]
+HOME = Path(__file__).resolve().parents[2]
+"""the folder `experiments` of the clone"""
 
 
 class AcceptedRange(Strict, frozen=True):
@@ -128,11 +128,6 @@ class Experiment:
         """The name in the comments of the README between which the table is."""
         return self.name if self.part else "measured"
 
-    @property
-    def installed(self) -> bool:
-        """Whether this experiment is part of an installed wheel, and so must not be modified."""
-        return "_share" in self.folder.parts
-
     def describe(self) -> ExperimentDescription:
         """Return the content of run.toml."""
         return toml.load(self.folder / f"{self.part or 'run'}.toml", ExperimentDescription)
@@ -165,9 +160,9 @@ class Experiment:
 
 
 def experiments() -> list[Experiment]:
-    """Return all experiments that come with decent, sorted by name."""
-    found = [Experiment(path) for path in finder.included_files("experiments").values()]
-    for path in finder.included_folder("experiments").glob("*/*.toml"):
+    """Return all experiments of the clone, sorted by name."""
+    found = [Experiment(path.parent) for path in HOME.glob("*/run.toml")]
+    for path in HOME.glob("*/*.toml"):
         if path.with_suffix(".py").is_file():
             found.append(Experiment(path.parent, path.stem))
     return sorted(found, key=lambda each: each.name)
@@ -175,17 +170,13 @@ def experiments() -> list[Experiment]:
 
 def find_experiment(name: str) -> Experiment:
     """Return the experiment with this name, or the one in this folder."""
-    parts = {each.name: each for each in experiments() if each.part}
-    former = name.removeprefix("experiments/").rstrip("/")
-    if former in parts | EXPERIMENTS and not Path(name, "run.toml").exists():
-        name = former  # it had a folder of its own in a release
-    if name in EXPERIMENTS:
-        warn_about_flag(f"the experiment {name}", f"was replaced by {EXPERIMENTS[name]}")
-        name = EXPERIMENTS[name]
-    if name in parts:
-        return parts[name]
-    folder = finder.find_file("experiment", name, "experiments", InputError, parts)
-    return Experiment(folder.resolve())
+    known = {each.name: each for each in experiments()}
+    if name in known:
+        return known[name]
+    if Path(name).is_dir():
+        return Experiment(Path(name).resolve())
+    remedy = did_you_mean(name, known, f"choose one of {', '.join(known)}, or a folder")
+    raise InputError(f"there is no experiment {name!r}", remedy=remedy)
 
 
 def check_figures(

@@ -9,9 +9,9 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping, Sequence
 
-from decent.dev.testbed.hosts import FIRST_ADDRESS, join_by_bridge, run_tool
 from decent.topology import Edge, Link
 from decent.topology.links import MAX_QUEUE_S
+from experiments.tools.testbed.hosts import FIRST_ADDRESS, join_by_bridge, run_tool
 
 
 class Netem:

@@ -1,4 +1,4 @@
-"""`decent dev reproduce`: repeat a paper's experiment, and compare the result with its claim."""
+"""`python -m experiments reproduce`: repeat an experiment, and check its figures."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from decent.cli import options
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from decent.dev.reproduce import ExperimentResult
+    from experiments.tools.reproduce import ExperimentResult
 
 
 @click.command(short_help="Repeat a paper's experiment.")
@@ -37,11 +37,11 @@ def reproduce(
     Exits with 1 if a figure is not as expected.
 
     \b
-      decent dev reproduce --list
-      decent dev reproduce dadao-star --fast
+      python -m experiments reproduce --list
+      python -m experiments reproduce dadao-star --fast
     """
-    from decent.dev import reproduce as experiments
     from decent.observe.console import make_console
+    from experiments.tools import reproduce as experiments
 
     if listing:
         _list_experiments(as_json)
@@ -69,7 +69,7 @@ def reproduce(
 
 def _list_experiments(as_json: bool) -> None:
     """Print the name and the claim of each experiment."""
-    from decent.dev.reproduce import experiments
+    from experiments.tools.reproduce import experiments
 
     found = [(each.name, each.describe()) for each in experiments()]
     if as_json:
@@ -84,8 +84,8 @@ def _print_outcome(console: Console, outcome: ExperimentResult) -> None:
     """Print the experiment's table, and each measured value next to the expected one."""
     from rich.text import Text
 
-    from decent.dev.reproduce.table import format_cell, is_numeric
     from decent.observe.formatting import make_table
+    from experiments.tools.reproduce.table import format_cell, is_numeric
 
     described = outcome.experiment.describe()
     console.print(Text.assemble((described.title, "bold"), f"\n{described.claim}\n"))

@@ -15,13 +15,13 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from decent import __version__
-from decent.dev.reproduce.experiment import CheckResult, Experiment, check_figures
-from decent.dev.reproduce.provenance import describe_commit, digest_experiment
-from decent.dev.reproduce.table import format_cell, replace_table
 from decent.files.outputs import check_folder
 from decent.files.writing import write_atomic, write_stored
 from decent.observe import style
 from decent.observe.summary import without_non_finite
+from experiments.tools.reproduce.experiment import CheckResult, Experiment, check_figures
+from experiments.tools.reproduce.provenance import describe_commit, digest_experiment
+from experiments.tools.reproduce.table import format_cell, replace_table
 
 Figures = dict[str, Any]
 Progress = Callable[[str, float], None]
@@ -62,7 +62,7 @@ def reproduce(
     checks = experiment.checks()
     measure = experiment.function("measure")
     plot = experiment.function("plot")
-    updates_readme = out is None and not fast and not experiment.installed
+    updates_readme = out is None and not fast
     if updates_readme:
         page = experiment.readme.read_text()
         replace_table(page, [], experiment.readme, marker=experiment.marker)  # fail now, not later

@@ -12,7 +12,8 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-PACKAGE = Path(__file__).parents[2]
+TOOLS = Path(__file__).resolve().parents[1]
+PACKAGE = TOOLS.parents[1] / "decent"
 
 
 def digest_code(paths: Iterable[Path]) -> str:
@@ -26,8 +27,9 @@ def digest_code(paths: Iterable[Path]) -> str:
 
 
 def digest_experiment(folder: Path) -> str:
-    """Return a digest of decent, the experiment in `folder`, and the modules next to that."""
-    return digest_code([PACKAGE, *sorted(folder.glob("*.py")), *sorted(folder.parent.glob("*.py"))])
+    """Return a digest of decent, the tools, the experiment in `folder`, and the shared modules."""
+    modules = [*sorted(folder.glob("*.py")), *sorted(folder.parent.glob("*.py"))]
+    return digest_code([PACKAGE, TOOLS, *modules])
 
 
 def describe_commit(clone: Path = PACKAGE.parent) -> str:

@@ -1,1 +1,0 @@
-"""Benchmarks for `decent dev bench`, which print medians and ratios to a baseline."""

@@ -1,0 +1,1 @@
+"""Tools that measure decent: `bench`, `reproduce` and `testbed`. They are not in the wheel."""

@@ -1,0 +1,1 @@
+"""The benchmarks of `python -m experiments bench`, one in each module."""
