@@ -13,4 +13,5 @@ RELEASES = [
     "b8c14e86",
     "6cb29501",
     "9c0dae53",
+    "ef54d4cb",
 ]

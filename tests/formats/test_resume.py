@@ -19,6 +19,7 @@ from decent.files import digests
 from decent.launcher.friends.invitation import InvitationCode
 from decent.observe.summary import read_summary
 from decent.runtime.shared.checkpoint_files import Checkpoints
+from decent.worker.gossip.edge import IN_FACTORS
 from formats.conftest import Stored, relocate, replace_text
 
 pytestmark = pytest.mark.real
@@ -127,6 +128,7 @@ def test_an_interrupted_trainer_resumes(release: str, stored: Stored) -> None:
         "6cb29501-broken-loop-plain.py-320",
         "6cb29501-broken-one-bit-train.py-132",
         "9c0dae53-broken-one-bit-train.py-192",
+        "ef54d4cb-broken-loop-plain.py-320",
     ]
 )
 @pytest.mark.parametrize(
@@ -145,6 +147,10 @@ def test_an_interrupted_trainer_resumes(release: str, stored: Stored) -> None:
         ("9c0dae53", "broken-gossip", "plain.py", 320),
         ("9c0dae53", "broken-one-bit", "train.py", 192),
         ("9c0dae53", "broken-diloco", "train.py", 192),
+        ("ef54d4cb", "broken-loop", "plain.py", 320),
+        ("ef54d4cb", "broken-gossip", "plain.py", 320),
+        ("ef54d4cb", "broken-one-bit", "train.py", 192),
+        ("ef54d4cb", "broken-diloco", "train.py", 192),
     ],
 )
 def test_an_interrupted_loop_resumes(
@@ -154,12 +160,47 @@ def test_an_interrupted_loop_resumes(
     check_resumes(stored(release, name), stored(release, script), steps)
 
 
-def check_resumes(run: Path, script: Path, steps: int) -> Any:
+def test_a_run_resumes_with_its_pickled_schedule(stored: Stored) -> None:
+    """The object, of a class in `starter.py`, lets only worker 1 start exchanges."""
+    run = stored("ef54d4cb", "broken-object")
+    stored("ef54d4cb", "starter.py")
+    [loader] = stored("ef54d4cb", ".decent").glob("objects/*/*.py")
+    replace_text([loader], "/home/user", run.parent.as_posix())
+    before = read_summary(run / "summary.json")["workers"][1]["exchanges"]["started"]
+    script = stored("ef54d4cb", "train.py")
+    summary = check_resumes(run, script, 192, "--trust", f"{loader}:OneStarts")
+    started = [worker["exchanges"]["started"] for worker in summary["workers"]]
+    assert started[0] == 0
+    assert started[1] > before > 0
+
+
+def test_gossip_resumes_in_the_middle_of_an_exchange_of_factors(stored: Stored) -> None:
+    """If an end lost its z or its half, the edge would begin a new generation, and count from 0."""
+    run = stored("ef54d4cb", "broken-factors")
+    before = newest_state(run, 1)
+    number, (terms, _), *_ = before["exchanges"]["edges"][0]["pieces"][0]
+    assert terms[0] == IN_FACTORS
+    check_resumes(run, stored("ef54d4cb", "wide.py"), 320)
+    for me in (0, 1):
+        after = newest_state(run, me)
+        edge = after["exchanges"]["edges"][1 - me]
+        assert edge["generation"] == 0
+        assert edge["pieces"][0][0] > number + 1
+        assert after["stats"]["factored_values"] > before["stats"]["factored_values"]
+
+
+def newest_state(run: Path, me: int) -> dict[str, Any]:
+    """Return the communicator's state in the newest checkpoint of one of two workers."""
+    checkpoints = Checkpoints(run, me, 2)
+    return checkpoints.load_communicator_state(checkpoints.spans()[-1])
+
+
+def check_resumes(run: Path, script: Path, steps: int, *options: str) -> Any:
     """Resume a run and return its summary. All workers have to be merged after `steps`, and to
     pass the audit."""
     workers = len([*run.glob("workers/*")])
     relocate(run)
-    done = decent("launch", "--resume", run, "--trust", script, "--json")
+    done = decent("launch", "--resume", run, "--trust", script, *options, "--json")
     assert done.exit_code == 0, done.output
     summary = json.loads(done.stdout)
     assert summary["merged_among"] == [*range(workers)]

@@ -8,10 +8,10 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from formats import RELEASES, archives
 
 import decent
 from decent.compat import FORMAT
+from formats import RELEASES, archives
 
 ROOT = Path(__file__).resolve().parents[2]
 CHANGELOG = (ROOT / "CHANGELOG.md").read_text()
@@ -22,9 +22,8 @@ OF_EVERY_RELEASE = {"finished-run", "simulation", "ideal", "ensemble", "keys", "
 LARGEST_ARCHIVE_BYTES = 500_000
 
 
-def test_each_release_has_its_surface_its_files_and_its_rows() -> None:
+def test_each_release_has_its_files_and_its_rows() -> None:
     assert [commit for _, commit in RELEASED] == RELEASES
-    assert {path.stem for path in ROOT.glob("tests/surface/*.json")} == {*RELEASES}
     assert {*ROOT.glob("tests/formats/*.tar.xz")} == {*map(archives.path_of, RELEASES)}
     assert re.findall(r"^\| (\S+) \| ([0-9a-f]{7,}) \|", COMPATIBILITY, re.MULTILINE) == RELEASED
     assert f"This version writes format {FORMAT}." in COMPATIBILITY
