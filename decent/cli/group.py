@@ -14,7 +14,7 @@ import click
 from decent.errors import DecentError, InputError, InputWarning, describe_exception, did_you_mean
 from decent.files import streams
 from decent.files.text_files import make_printable
-from decent.system.signals import ctrl_c_waits_for_imports
+from decent.system.signals import restore_ctrl_c
 
 INTERRUPTED = 130
 
@@ -44,7 +44,8 @@ class CommandGroup(click.Group):
         if isinstance(sys.stderr, io.TextIOWrapper):  # a kernel's stream leads to the notebook
             sys.stderr = streams.without_write_errors(sys.stderr)
         streams.open_missing_streams()
-        with ctrl_c_waits_for_imports(), warnings.catch_warnings():
+        restore_ctrl_c()
+        with warnings.catch_warnings():
             warnings.showwarning = partial(_show_warning, warnings.showwarning)
             return super().main(*args, **extra)
 
@@ -64,12 +65,13 @@ class CommandGroup(click.Group):
                 message = f"{error.filename}: {message}"
             _exit_with_error(ctx, message, 1)
         except (MemoryError, RuntimeError) as error:
+            if isinstance(error.__cause__, KeyboardInterrupt):  # while Python 3.11 made a class
+                _exit_interrupted(ctx)
             if not isinstance(error, MemoryError) and "allocate" not in str(error):
                 raise
             _exit_with_error(ctx, f"not enough memory ({describe_exception(error)})", 1)
         except KeyboardInterrupt:
-            click.echo("decent: interrupted", err=True)
-            ctx.exit(INTERRUPTED)
+            _exit_interrupted(ctx)
 
 
 def _show_warning(
@@ -80,6 +82,11 @@ def _show_warning(
         click.echo(f"decent: warning: {message}", err=True)
     else:
         otherwise(message, kind, *more)
+
+
+def _exit_interrupted(ctx: click.Context) -> NoReturn:
+    click.echo("decent: interrupted", err=True)
+    ctx.exit(INTERRUPTED)
 
 
 def _exit_with_error(ctx: click.Context, message: str, code: int) -> NoReturn:

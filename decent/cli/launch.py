@@ -20,6 +20,7 @@ from decent.cli.invite import InviteOptions, launch_with_invitation
 from decent.cli.options import RunOptions
 from decent.errors import ConfigError
 from decent.inputs import deadline
+from decent.system.signals import ctrl_c_deferred
 
 if TYPE_CHECKING:
     from decent.execution import Engine, Plan
@@ -175,17 +176,18 @@ def launch(
       decent launch --hosts berlin:2,me@10.0.0.7:4 train.py
       decent launch --engine slurm -n 8 train.py
     """
-    from decent.system import fork_server
+    with ctrl_c_deferred():  # Python may discard an interrupt inside an import
+        from decent.system import fork_server
 
-    if not (hosts or engine or dry_run):
-        fork_server.prepare_early()
+        if not (hosts or engine or dry_run):
+            fork_server.prepare_early()
 
-    from decent import execution
-    from decent.cli import run
-    from decent.files.outputs import new_name
-    from decent.inputs.host_list import parse_hosts
-    from decent.launcher import actors, capacity, launch, prepare_resume, slurm
-    from decent.launcher import hosts as remote
+        from decent import execution
+        from decent.cli import run
+        from decent.files.outputs import new_name
+        from decent.inputs.host_list import parse_hosts
+        from decent.launcher import actors, capacity, launch, prepare_resume, slurm
+        from decent.launcher import hosts as remote
 
     if engine and (hosts or resume):
         raise click.UsageError("give only one of --hosts, --engine and --resume")

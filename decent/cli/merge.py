@@ -11,6 +11,7 @@ import click
 from decent.cli import options
 from decent.cli.options import FILE
 from decent.errors import ConfigError, ModelError
+from decent.system.signals import import_torch
 
 if TYPE_CHECKING:
     from decent.merge_files.adapter_merge import MergedLayers, Rank
@@ -97,7 +98,8 @@ def merge(
         check_folder(out)
     else:
         check_file(out)
-    from decent.experts.owners import adapters  # late: the checks above work without torch
+    import_torch()  # late: the checks above work without it
+    from decent.experts.owners import adapters
     from decent.merge_files import folder_merge
     from decent.merge_files.file_merge import merge_models
 

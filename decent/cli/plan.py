@@ -9,6 +9,7 @@ import click
 from decent.cli import options
 from decent.cli.launch import config_and_script
 from decent.cli.options import POSITIVE, RunOptions
+from decent.system.signals import import_torch
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -78,6 +79,7 @@ def plan(
         ctx.exit(check_machine(config, place, interface, as_json))
     if place or interface:
         raise click.UsageError("--place and --interface work only with --check")
+    import_torch()
     from msgspec.structs import replace
     from rich.console import Group
     from rich.text import Text

@@ -12,6 +12,7 @@ import click
 
 from decent.cli import options
 from decent.cli.options import FILE, RunOptions
+from decent.system.signals import import_torch
 
 
 @click.command(short_help="Simulate a run on this machine.")
@@ -66,6 +67,7 @@ def simulate(
     if (checkpoint_every or plan.resumes) and not plan.ideal:
         flag = "--resume" if plan.resumes else "--checkpoint-every"
         raise click.UsageError(f"{flag} works only with --method ideal")
+    import_torch()
     from decent import simulation
 
     engine = simulation.simulate
@@ -76,6 +78,7 @@ def simulate(
 
 def _replay_events(file: Path, as_json: bool) -> None:
     """Run DADAO on the events in `file`, and print how far it is from the recorded trajectory."""
+    import_torch()
     from decent.simulation.ideal.replay import replay
 
     result = replay(file)

@@ -7,12 +7,14 @@ from dataclasses import asdict
 import click
 
 from decent.cli import options
+from decent.system.signals import import_torch
 
 
 @click.command(short_help="List the built-in tasks.")
 @options.as_json
 def tasks(as_json: bool) -> None:
     """List the built-in tasks, their options with defaults, and whether their data is available."""
+    import_torch()
     from decent import observe
     from decent.learning.task import built_in_tasks
 

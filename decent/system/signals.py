@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import builtins
 import os
 import signal
 import sys
 import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from types import FrameType, ModuleType
-from typing import Any
 
 if sys.platform == "win32":
     SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGBREAK)
@@ -67,49 +64,40 @@ def closing_window_interrupts() -> AbstractContextManager[None]:
     return nullcontext()
 
 
+def restore_ctrl_c() -> None:
+    """Let SIGINT interrupt this program, even if a shell has started it with that ignored."""
+    if _in_main_thread() and signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
 @contextmanager
-def ctrl_c_waits_for_imports() -> Iterator[None]:
-    """Delay Ctrl-C until the running import statement has ended. A second Ctrl-C acts at once.
-
-    An exception that is raised inside an import often gets lost. Python discards it in importlib's
-    callbacks, or turns it into a RuntimeError while it creates a class, and torch's compiled code
-    aborts the process.
-
-    Does nothing in other threads than the main one, or if the program has a handler of its own.
-    """
-    # A shell starts background jobs with SIGINT ignored; runs must end on it all the same.
-    has_no_handler = signal.getsignal(signal.SIGINT) in (signal.default_int_handler, signal.SIG_IGN)
-    if not (has_no_handler and threading.current_thread() is threading.main_thread()):
+def ctrl_c_deferred() -> Iterator[None]:
+    """Delay Ctrl-C until the end of the block. A second Ctrl-C acts at once."""
+    if not _in_main_thread():
         yield
         return
-    plain_import = builtins.__import__
-    importing = False
+    handler = signal.getsignal(signal.SIGINT)
     pressed = False
 
-    def on_ctrl_c(number: int, frame: FrameType | None) -> None:
+    def remember(*_: object) -> None:
         nonlocal pressed
-        if pressed or not importing:
-            raise KeyboardInterrupt
         pressed = True
+        signal.signal(signal.SIGINT, handler)
 
-    def import_whole(*args: Any, **options: Any) -> ModuleType:
-        nonlocal importing, pressed
-        if importing or threading.current_thread() is not threading.main_thread():
-            return plain_import(*args, **options)
-        try:
-            importing = True
-            return plain_import(*args, **options)
-        finally:
-            importing = False
-            if pressed:
-                pressed = False
-                raise KeyboardInterrupt
-
-    signal.signal(signal.SIGINT, on_ctrl_c)
-    builtins.__import__ = import_whole
+    signal.signal(signal.SIGINT, remember)
     try:
         yield
     finally:
-        builtins.__import__ = plain_import
-        if signal.getsignal(signal.SIGINT) is on_ctrl_c:
-            signal.signal(signal.SIGINT, signal.default_int_handler)
+        signal.signal(signal.SIGINT, handler)
+        if pressed:
+            signal.raise_signal(signal.SIGINT)
+
+
+def import_torch() -> None:
+    """Import torch while Ctrl-C waits: its compiled code aborts the process at an interrupt."""
+    with ctrl_c_deferred():
+        import torch  # noqa: F401
+
+
+def _in_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()

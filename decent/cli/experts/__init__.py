@@ -18,6 +18,7 @@ from decent.cli.experts.serve import serve
 from decent.cli.group import CommandGroup
 from decent.cli.options import COUNT, FILE
 from decent.files.outputs import explaining_write_errors, new_folder
+from decent.system.signals import import_torch
 
 if TYPE_CHECKING:
     from decent.experts.model.records import NetworkRecord
@@ -49,6 +50,7 @@ def partition(
       decent experts partition digits -o ensemble --set partition.experts=4
       decent experts partition photos -o ensemble --set data.options.size=32
     """
+    import_torch()
     from decent.experts.folder import partition as dividing
     from decent.experts.model import settings as reading
     from decent.experts.output import tables
@@ -193,6 +195,7 @@ def train(folder: Path, chosen: tuple[int, ...], common: bool, dense: bool, **gi
       decent experts train ensemble --expert 3
       decent experts train ensemble --dense --device cuda
     """
+    import_torch()
     from decent.errors import ConfigError
     from decent.experts.folder import manifest
     from decent.experts.launch.parallel import needs_training
@@ -258,6 +261,7 @@ def _train_common(folder: Path, given: dict[str, Any]) -> None:
 def router(folder: Path, from_experts: int | None, device: str, as_json: bool, again: bool) -> None:
     """Train the router of the ensemble in DIR, which chooses the experts for a sample. Then show
     how accurate and how certain it is at each noise level."""
+    import_torch()
     from decent.experts.folder import store
     from decent.experts.output import tables
     from decent.experts.training.evaluation import router_report
@@ -307,6 +311,7 @@ def run(
       decent experts run digits
       decent experts run clothes --hosts berlin,me@oslo:2
     """
+    import_torch()
     from decent.cli.experts import whole_job
     from decent.experts.folder import manifest
     from decent.experts.launch.on_hosts import forget_hosts
@@ -348,6 +353,7 @@ experts.add_command(serve)
 def distil(folder: Path, **given: Any) -> None:
     """Distil the ensemble in DIR into one dense model (the student). It learns from the outputs of
     the experts, each on the samples of its own cluster."""
+    import_torch()
     from decent.experts.folder import store
 
     _train_networks(folder, [store.STUDENT], **given)
@@ -473,6 +479,7 @@ def evaluate(
       decent experts evaluate ensemble --drawn 5000 --features transformers:facebook/dinov2-small
       decent experts evaluate ensemble --images held-out
     """
+    import_torch()
     from decent.experts.encoding import latent
     from decent.experts.output import tables
     from decent.experts.owners.ensemble import is_owners_folder
@@ -513,6 +520,7 @@ def export(folder: Path, out: Path | None, student: bool, dense: bool, **given: 
       decent experts export ensemble -o digits
       decent experts export ensemble --student -o digits
     """
+    import_torch()
     from decent.experts.export import export
     from decent.experts.owners.ensemble import is_owners_folder
 

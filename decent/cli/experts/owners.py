@@ -13,6 +13,7 @@ import click
 from decent.cli import options
 from decent.cli.options import COUNT, FILE
 from decent.errors import ConfigError, InputWarning
+from decent.system.signals import import_torch
 
 if TYPE_CHECKING:
     from decent.experts.owners.base import BasePipeline, PictureSize
@@ -109,6 +110,7 @@ def learn(
     \b
       decent experts learn photos --base google/ddpm-cifar10-32 -o anna
     """
+    import_torch()
     from decent.experts.owners import learning
     from decent.experts.owners.snapshots import is_unfinished
     from decent.files.outputs import check_folder, explaining_write_errors
@@ -157,6 +159,7 @@ def combine(
       decent experts combine anna ben carl -o ensemble
       decent experts combine dora --remove ben -o ensemble
     """
+    import_torch()
     from decent.experts.owners import adapters, ensemble
     from decent.files.outputs import new_folder
 

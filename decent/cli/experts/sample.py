@@ -15,6 +15,7 @@ import click
 from decent.cli import options
 from decent.cli.experts import owners
 from decent.errors import ConfigError
+from decent.system.signals import import_torch
 
 if TYPE_CHECKING:
     from decent.experts.folder.store import Pipeline
@@ -103,6 +104,7 @@ def sample(
       decent experts sample runs/clothes -n 5000 -o images/
       decent experts sample runs/clothes --student
     """
+    import_torch()
     from decent.experts.folder.single import open_single_model
     from decent.experts.folder.store import open_pipeline
     from decent.experts.model.sampling import sample as draw

@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from decent.cli import options
+from decent.system.signals import import_torch
 
 
 @click.command(short_help="Serve experts to other machines.")
@@ -63,6 +64,7 @@ def serve(
       decent experts serve ddm --expert 2 --expert 3 --listen tcp://10.0.0.1:5555 \\
         --key host.key --allow 'PUBLICKEY'
     """
+    import_torch()
     from decent.experts.remote import server
 
     curve = server.make_encryption(listen, **given)
