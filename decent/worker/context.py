@@ -10,7 +10,6 @@ from typing import Any
 
 import numpy as np
 
-from decent.compat.tape import Rules
 from decent.errors import RuntimeFault
 from decent.schedule.readings import Outcome
 from decent.worker.bandwidth import TokenBucket
@@ -46,8 +45,6 @@ class Limits:
     """payload bytes per second that a worker sends, over all edges"""
     beat_s: float = 0.5
     """interval between two heartbeats on an edge"""
-    beats_per_answer: int = 4
-    """every n-th heartbeat asks for an answer, which measures the round trip"""
     silent_s: float = 3.0
     """silence after which a peer is not contacted any more, until it is heard again"""
     dead_s: float = 15.0
@@ -57,8 +54,6 @@ class Limits:
     does not count as silence of its peers"""
     start_s: float = 60.0
     """time in which a peer has to appear at the start"""
-    trees: int = 64
-    """maximum number of spanning trees that the chunks of a mean use in turn"""
     retry_s: float = 1.0
     """interval at which the merge repeats messages without an effect"""
     retry_least_s: float = 0.25
@@ -81,16 +76,14 @@ class Limits:
     """whether the share of a worker in continuous means follows from its speed and its data"""
     alone: bool = False
     """whether one worker of several may end with a merge of its own model only"""
-    prompt_statuses: int = 16
-    """how many statuses a large run sends without its usual pause, so that link rates rise early"""
     least_effort: float = 1.0
     """Dense codes lower `effort` to this, as far as they still send each value every other step."""
     wait: float | None = 0.0
     """the share of the time that steps may wait for exchanges; None lets `step_wait` choose"""
     keeps_ratio: bool = False
     """whether steps wait until their contacts are made (see `contacts.ratio`)"""
-    rules: Rules = field(default_factory=Rules)
-    """are today's, unless a recording of an earlier release is replayed"""
+    waits_before_training: bool = True
+    """whether a worker that is ready may wait for others, so that its first step is not timed"""
 
 
 class LocalPeers:

@@ -213,9 +213,9 @@ class ChunkStream:
 
     def _patience_s(self, timeout_s: float) -> float:
         """Limit the wait before a probe, because a round trip may have included an outage."""
-        limits = self.context.limits
-        has_probes = self.to is not None and limits.rules.probes
-        return min(timeout_s, 2 * limits.retry_most_s) if has_probes else timeout_s
+        if self.to is None:
+            return timeout_s
+        return min(timeout_s, 2 * self.context.limits.retry_most_s)
 
     def overdue_chunks(self) -> Iterator[int]:
         """Yield the chunks to send again. The timeout doubles each time, up to a limit."""
@@ -229,7 +229,7 @@ class ChunkStream:
                     flight.timeout_s, self.context.limits
                 )
             flight.retry_at_s = now_s + self._patience_s(flight.timeout_s)
-            if self.to is None or not self.context.limits.rules.probes or self._is_lost(flight):
+            if self.to is None or self._is_lost(flight):
                 flight.sent_s = now_s
                 flight.is_probed = False
                 self.context.stats.repeated += 1

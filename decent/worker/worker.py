@@ -122,13 +122,12 @@ class Worker:
     ) -> Agenda:
         """Return the contacts of `schedule`, at the rates of the worker `founder`."""
         context = self.context
-        limits = context.limits
         view = View.of(self.topology, founder, settings.seed, settings.steps)
         if self.me != founder:
             view = replace(view, rng=stream(settings.seed, "schedule", self.me))
-        if limits.keeps_ratio and limits.rules.asks_once and type(schedule) is Poisson:
+        if context.limits.keeps_ratio and type(schedule) is Poisson:
             view = view.with_one_starter()
-        if limits.rules.informs_schedule and is_own(schedule):
+        if is_own(schedule):
             context.history = ContactHistory(self.slots.array[0])
             view = replace(view, worker=self.me)
         agenda = Agenda(Never() if isinstance(schedule, Continuous) else schedule, view, means=True)
@@ -322,7 +321,7 @@ class Worker:
     def on_ready(self) -> None:
         """Exclude the first training step from the speed measurements, because it may include a
         long wait for other machines."""
-        if self.context.limits.rules.waits_before_training:
+        if self.context.limits.waits_before_training:
             self.method.on_ready()
 
     def measured_step(self) -> AbstractContextManager[object]:

@@ -66,14 +66,18 @@ def test_equal_pieces_give_each_worker_one_block() -> None:
     assert blocks.blocks_per_piece([4000] * 4, 128) == 32
 
 
-def test_a_large_run_finds_the_rate_of_its_links_within_a_few_steps() -> None:
+def test_a_large_run_finds_the_rate_of_its_links_within_a_few_steps(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Rates rise with each status, and a large run spaces those out."""
 
-    def rate_after_ten_steps(**changes: int) -> float:
-        c = make(12, paces=[Pace(0.1)] * 12, limits=replace(LIMITS, **changes)).run(1.0)
+    def rate_after_ten_steps() -> float:
+        c = make(12, paces=[Pace(0.1)] * 12).run(1.0)
         return min(peer.link.rate or 0.0 for peer in means(c.workers[0]).replica.live_peers)
 
-    assert rate_after_ten_steps() > 1.5 * rate_after_ten_steps(prompt_statuses=0) > 0
+    rate = rate_after_ten_steps()
+    monkeypatch.setattr("decent.worker.continuous.means.PROMPT_STATUSES", 0)
+    assert rate > 1.5 * rate_after_ten_steps() > 0
 
 
 @pytest.mark.usefixtures("few_collectors")

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import pairwise
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.compat.tape import Rules
 from decent.dynamics import Acid, Array, Dadao, Gossip, System
 from decent.observe.audit.balance import audit
 from decent.schedule import Agenda, Everyone, Poisson, View, Window, stream
@@ -18,6 +18,7 @@ from decent.testing import Cluster, Limits, Network, Pace, cluster, contacts, fa
 from decent.topology import Link, family
 from decent.worker import CheckpointSpan, StepClock, UniformClock, Worker, codecs, consistent_cut
 from decent.worker import checkpoint as trees
+from decent.worker.means.intervals import PeriodicAveraging
 
 from .common import Scattered, at_rest, examples, same, talking, with_invariant
 from .ledgers import Ledgers, as_written
@@ -57,6 +58,8 @@ def walked(c: Cluster) -> bool:
     return all(worker.context.clock.steps == STEPS for worker in c.workers.values())
 
 
+# The plain sum needs equal weights, so no worker may be left out as an outlier.
+@patch.object(PeriodicAveraging, "begin_reporting", lambda self: None)
 @examples(6)
 @given(st.data(), talking(), st.sampled_from(["exact", "bf16", "topk"]), st.booleans())
 def test_workers_resume_from_a_consistent_cut_as_if_nothing_had_happened(
@@ -72,7 +75,7 @@ def test_workers_resume_from_a_consistent_cut_as_if_nothing_had_happened(
     seed, values = data.draw(st.integers(0, 1000)), data.draw(st.integers(1, 9))
     limits = Limits(
         chunk=data.draw(st.integers(1, 4)), window=data.draw(st.integers(1, 3)), dead_s=1e9,
-        start_s=1e9, rules=Rules(screens=False),  # the plain sum needs equal weights
+        start_s=1e9,
     )  # fmt: skip
     ledgers: Ledgers = {}
     latency_s, jitter = data.draw(st.sampled_from([0.0, 0.3, 2.0])), data.draw(st.floats(0, 1.5))

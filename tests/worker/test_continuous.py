@@ -381,7 +381,7 @@ def test_a_held_change_is_compared_with_the_changes_that_a_peer_has_made_then(
         report = Report(0, step, change, usual)
         return SimpleNamespace(report=report, recent=usual, stage=Stage.TRAINING)
 
-    screen = OutlierScreen(1, pieces=1, allows_for_delays=True)
+    screen = OutlierScreen(1, pieces=1)
     screen.measure(0, np.full(4, size), norm=0.5, step=1, written=False, planned=1)
     assert screen.decide(1, [peer(0, 0.0, 0.0)]) is OutlierDecision.HOLD
     assert screen.decide(15, [peer(15, 0.06, 0.2)]) is decision
@@ -400,7 +400,7 @@ def test_steps_during_a_hold_are_not_taken_for_one_large_change(
         report = Report(0, step, change, change, written=written and step > 0)
         return SimpleNamespace(report=report, recent=change, stage=Stage.TRAINING)
 
-    screen = OutlierScreen(1, pieces=1, allows_for_delays=True)
+    screen = OutlierScreen(1, pieces=1)
     screen.measure(0, np.full(4, 0.1), norm=0.1, step=1, written=False, planned=1)
     assert screen.decide(1, [peer(0, 0.0)]) is OutlierDecision.HOLD
     assert screen.decide(15, [peer(15, 0.07)]) is OutlierDecision.SEND

@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.compat.tape import Rules
 from decent.errors import ScheduleError
 from decent.observe.audit.balance import audit
 from decent.observe.changes import warn_of_changes
@@ -85,8 +84,9 @@ def warnings_of(c: Cluster) -> list[str]:
 
 
 def error_of(lr: float, lag: int, momentum: float, corrects: bool) -> float:
-    limits = replace(LIMITS, chunk=VALUES, rules=Rules(corrects_drift=corrects))
-    c = private(Descent(lr, lag, momentum), lag, steps=LONG, limits=limits)
+    limits = replace(LIMITS, chunk=VALUES)
+    schedule = CORRECTED if corrects else Continuous()
+    c = private(Descent(lr, lag, momentum), lag, steps=LONG, limits=limits, schedule=schedule)
     return float(np.std(merged(c) - OPTIMUM))
 
 

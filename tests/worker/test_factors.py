@@ -14,7 +14,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.compat.tape import Rules
 from decent.dynamics import Acid
 from decent.errors import ProtocolError
 from decent.observe.audit.balance import audit
@@ -25,7 +24,7 @@ from decent.topology import Link, family
 from decent.worker import Worker
 from decent.worker.codes import dense
 from decent.worker.costs import Costs
-from decent.worker.gossip import factors
+from decent.worker.gossip import factors, rounding
 from decent.worker.gossip.blocks import Block, Tensors
 from decent.worker.gossip.edge import RESOLUTION
 from decent.worker.slots import Array
@@ -295,10 +294,11 @@ def test_a_checkpoint_with_other_pieces_keeps_its_z() -> None:
     assert np.array_equal(np.concatenate(model.z.pieces), np.concatenate(state["z"]))
 
 
-def test_a_merge_that_would_take_long_is_coarser() -> None:
+def test_a_merge_that_would_take_long_is_coarser(monkeypatch: pytest.MonkeyPatch) -> None:
     ends_s = []
-    for is_coarse in (False, True):
-        limits = replace(LIMITS, chunk=2048, rules=Rules(shortens_ends=is_coarse))
+    limits = replace(LIMITS, chunk=2048)
+    for is_coarse, long_s in (False, math.inf), (True, rounding.LONG_S):
+        monkeypatch.setattr(rounding, "LONG_S", long_s)
         c = workers(4, 40, 0.1, limits=limits).run(45)
         shares = {c.workers[0].method.progress_of_mean()[0]}
         while not c.finished() and c.now_s < 500:

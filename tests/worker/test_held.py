@@ -7,12 +7,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from decent.compat.tape import Rules
 from decent.dynamics import Gossip
 from decent.schedule import Continuous
 from decent.testing import Network, Pace, cluster
 from decent.topology import Link, family
 from decent.worker import Worker
+from decent.worker.continuous.replica import Replica
 from decent.worker.pace import StepClock
 
 from .test_continuous import LIMITS, START, merged
@@ -21,7 +21,7 @@ STEP = 0.01
 STEP_S = 0.1
 
 
-def steps_behind(n: int, delay_steps: float, holds: bool) -> float:
+def steps_behind(n: int, delay_steps: float) -> float:
     """Return how far workers that all make the same step lag behind one machine, on average."""
     lags = []
 
@@ -41,7 +41,7 @@ def steps_behind(n: int, delay_steps: float, holds: bool) -> float:
         learner=learner,
         initial=np.tile(START, (n, 1)),
         steps=70,
-        limits=replace(LIMITS, chunk=len(START), rules=Rules(holds_own_part=holds)),
+        limits=replace(LIMITS, chunk=len(START)),
         paces=[Pace(STEP_S, 0.02)] * n,
     )
     np.testing.assert_allclose(merged(c), START + 70 * STEP, atol=STEP / 10)
@@ -51,6 +51,9 @@ def steps_behind(n: int, delay_steps: float, holds: bool) -> float:
 @pytest.mark.long(unless=["4.5-2"])
 @pytest.mark.parametrize("n", [2, 4])
 @pytest.mark.parametrize("delay_steps", [2.3, 4.5])
-def test_workers_keep_up_with_one_machine(n: int, delay_steps: float) -> None:
-    assert steps_behind(n, delay_steps, holds=False) > 0.4 * delay_steps
-    assert abs(steps_behind(n, delay_steps, holds=True)) < 0.4
+def test_workers_keep_up_with_one_machine(
+    n: int, delay_steps: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert abs(steps_behind(n, delay_steps)) < 0.4
+    monkeypatch.setattr(Replica, "_hold", lambda *arguments: False)
+    assert steps_behind(n, delay_steps) > 0.4 * delay_steps

@@ -39,7 +39,7 @@ def replay(run: Path, worker: int, until: str | None, out: Path | None) -> None:
     messages have to be the same, and the models equal up to rounding.
 
     Exits with 0 if everything is the same, with 1 at the first difference, and with 2 if the run
-    cannot be repeated.
+    cannot be repeated. Only the version of decent that recorded a run can repeat it.
 
     \b
       decent launch digits --record -o run
@@ -61,11 +61,13 @@ def replay(run: Path, worker: int, until: str | None, out: Path | None) -> None:
     from decent.launcher import resume
     from decent.observe.console import make_console
     from decent.observe.traces import check_run_folder
+    from decent.runtime.replay.recording import check_versions
 
     if out is not None:
         check_file(out)
     check_run_folder(run)
     config = configs.load(RunFolder(run).config)
+    check_versions(run)
     resume.check_trusted(run, config)
     from decent.model.model_file import save_model  # late: the checks above work without torch
     from decent.runtime.replay import replay as replaying

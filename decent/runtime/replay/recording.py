@@ -3,8 +3,8 @@
 `communicator_main` runs it if `runtime.record` is true. `workers/<id>/tape.jsonl` has a
 line for each event, a list that begins with the kind of the event:
 
-    format, n         the format of this file (see `compat.tape`)
-    limits, values    those in `EARLIER_LIMITS`, as this run has them
+    format, version, n                        the version of decent, and the format of this file
+    limits, values    those in `RECORDED_LIMITS`, as this run has them
     epoch, n, steps   of this process; steps that were done before it started
     s, seconds        the clock was read
     steps, n, s       training has done n steps, the last at s
@@ -21,18 +21,18 @@ The content of packets is not recorded: the replay of their senders produces it 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import msgspec
 
-from decent import compat
-from decent.compat.tape import earlier_protocol, is_header
+from decent.compat.tape import check_version, header
 from decent.errors import ConfigError, DamagedFile
 from decent.files import digests
 from decent.files.journal import Journal
+from decent.files.run_folder import RunFolder
 from decent.runtime.communicator.communicator import Communicator
 from decent.runtime.communicator.connections import ConnectionEvent
 from decent.runtime.communicator.network import Network
@@ -45,12 +45,8 @@ from decent.worker.deferred import ParametersLocked
 from decent.worker.wire import frames
 
 Line = list[Any]
-EARLIER_LIMITS: dict[str, Any] = {
-    "stall_s": 3.0,
-    "waits_before_training": False,
-    "costs": Costs(),
-}
-"""values of `worker.Limits` and of its rules for recordings that have no line about them"""
+RECORDED_LIMITS = {"stall_s": float, "waits_before_training": bool, "costs": Costs}
+"""the fields of `worker.Limits` that a replay does not take from the configuration, with types"""
 DESCRIPTIONS = {
     "limits": "says its limits",
     "epoch": "starts",
@@ -94,16 +90,21 @@ def same_message(line: Line, recorded: Line) -> bool:
     return line[:2] == recorded[:2] and line[3:] == recorded[3:]
 
 
-def _with_fields(value: Any, fields: Mapping[str, tuple[str, ...]]) -> Any:
-    """Return `value` as it is sent if each struct in it has only the `fields` of its class."""
-    if isinstance(value, tuple):
-        return tuple(_with_fields(each, fields) for each in value)
-    if not isinstance(value, msgspec.Struct):
-        return value
-    names = fields[type(value).__name__]
-    if value.__struct_config__.array_like:
-        return [_with_fields(getattr(value, name), fields) for name in names]
-    return {name: each for name, each in msgspec.to_builtins(value).items() if name in names}
+def check_versions(run: Path) -> None:
+    """Raise ConfigError if another version of decent has recorded a worker of `run`."""
+    for worker in RunFolder(run).existing_workers():
+        if not worker.tape.exists():
+            continue
+        digests.check_digest(worker.tape)
+        with worker.tape.open("rb") as lines, DamagedFile.about(f"{worker.tape}, line 1"):
+            first_line = _read_line(lines)
+        if first_line != ["cut"]:  # the replay explains an empty recording
+            check_version(first_line, worker.tape)
+
+
+def _read_line(lines: BinaryIO) -> Line:
+    """Return the next line of a recording, or ["cut"] after the last one."""
+    return msgspec.json.decode(lines.readline() or b'["cut"]', type=Line)
 
 
 class RecordedCommunicator(Communicator):
@@ -111,10 +112,9 @@ class RecordedCommunicator(Communicator):
 
     def _connected(self) -> tuple[Network, ChunkLock, int]:
         network, _, epoch = super()._connected()
-        self.records.tape([compat.KEY, compat.FORMAT])
+        self.records.tape(header())
         limits = self.spec.settings.limits
-        values = vars(limits) | limits.rules._asdict()
-        self.records.tape(["limits", {name: values[name] for name in EARLIER_LIMITS}])
+        self.records.tape(["limits", {name: getattr(limits, name) for name in RECORDED_LIMITS}])
         self.records.tape(["epoch", epoch, self.shared.steps])
         return network, RecordedLock(self.shared, self.records.tape), epoch
 
@@ -169,55 +169,24 @@ class RecordingReader:
         self._lines = self.path.open("rb")
         self.next: Line = []
         self.advance()
-        self._protocol = earlier_protocol(self.next, self.path)
-        if is_header(self.next):
-            self.advance()
-        self._limits = EARLIER_LIMITS
+        self.advance()  # past the header, which `check_versions` reads
+        self._limits: dict[str, Any] = {}
         if self.next[0] == "limits":
             with DamagedFile.about(f"{self.path}, line {self.count}"):
-                self._limits = {k: self.next[1].get(k, old) for k, old in EARLIER_LIMITS.items()}
-                self._limits["costs"] = msgspec.convert(self._limits["costs"], Costs)
+                for name, kind in RECORDED_LIMITS.items():
+                    self._limits[name] = msgspec.convert(self.next[1][name], kind)
             self.advance()
 
-    @property
-    def has_earlier_protocol(self) -> bool:
-        return self._protocol is not None
-
-    @property
-    def has_earlier_step_sizes(self) -> bool:
-        return self._protocol is not None and self._protocol.has_earlier_step_sizes
-
     def as_recorded(self, spec: CommunicatorSpec) -> CommunicatorSpec:
-        """Return the worker settings `spec`, adapted to the recording's protocol version."""
-        dynamics = spec.dynamics
-        limits = spec.settings.limits
-        if self._protocol is not None:
-            dynamics = self._protocol.dynamics(dynamics)
-            limits = replace(limits, rules=self._protocol.rules, **self._protocol.limits)
-        recorded = dict(self._limits)
-        rules = limits.rules._replace(waits_before_training=recorded.pop("waits_before_training"))
-        limits = replace(limits, rules=rules, **recorded)
-        return replace(spec, settings=replace(spec.settings, limits=limits), dynamics=dynamics)
-
-    def entry_for_packet(self, packet: Packet) -> Line:
-        """Return the entry for sending `packet`, as the recording's protocol version writes it."""
-        line = sent_packet_entry(packet)
-        if self._protocol is None:
-            return line
-        if packet.payload is None:
-            return self.next if same_message(line, self.next) else line
-        fields = self._protocol.fields[packet.message.kind]
-        nested = self._protocol.nested_fields
-        values = {name: _with_fields(getattr(packet.message, name), nested) for name in fields}
-        earlier = packet._replace(message=msgspec.structs.replace(packet.message, **values))
-        line[2] = frames.earlier_fingerprint(earlier, self._protocol.version, fields)
-        return line
+        """Return the worker settings `spec` with the recorded limits."""
+        limits = replace(spec.settings.limits, **self._limits)
+        return replace(spec, settings=replace(spec.settings, limits=limits))
 
     def advance(self) -> None:
         """Read the next line. After the last one, `next` is ["cut"]."""
         self.count += 1
         with DamagedFile.about(f"{self.path}, line {self.count}"):
-            self.next = msgspec.json.decode(self._lines.readline() or b'["cut"]', type=Line)
+            self.next = _read_line(self._lines)
 
 
 class RecordedLock(ChunkLock):

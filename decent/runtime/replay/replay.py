@@ -26,7 +26,6 @@ import torch
 from decent.config import Config
 from decent.dynamics import system_on
 from decent.errors import ConfigError, DecentError, RuntimeFault
-from decent.files import journal
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_stored
 from decent.learning.result import read_merged_workers
@@ -37,9 +36,14 @@ from decent.model.model_file import load_state
 from decent.runtime.communicator.communicator import Communicator
 from decent.runtime.communicator.connections import ConnectionEvent
 from decent.runtime.communicator.network import Network
-from decent.runtime.replay.earlier_rules import use_earlier_rules
 from decent.runtime.replay.mailbox import Mailbox, ReplayEnded
-from decent.runtime.replay.recording import Line, RecordingReader, describe_event, same_message
+from decent.runtime.replay.recording import (
+    Line,
+    RecordingReader,
+    describe_event,
+    same_message,
+    sent_packet_entry,
+)
 from decent.runtime.replay.retraining import (
     ReplayedTraining,
     Values,
@@ -79,7 +83,7 @@ def replay(run: Path, config: Config, until: StopCondition | None = None) -> lis
 
     Stops at the end, or at the moment `until`. There that worker's model is the one that its peers
     saw. Raises RuntimeFault at the first difference, and InputError if the run was not recorded or
-    cannot be repeated.
+    cannot be repeated. The caller has to call `recording.check_versions` first.
     """
     if config.script.is_set:
         raise ConfigError(
@@ -148,7 +152,7 @@ def _check_models(run: Path, config: Config, workers: list[ReplayedWorker]) -> N
                 raise RuntimeFault(
                     f"the first difference is at worker {each.spec.me}, at its end: its model "
                     f"differs from {path} by {off:.1e} (relative), but rounding errors "
-                    f"explain only {each.rounding:.1e}{each.explain_earlier_fault()}"
+                    f"explain only {each.rounding:.1e}"
                 )
 
 
@@ -162,16 +166,6 @@ def recorded_environments(run: Path) -> list[dict[str, str]]:
         if kind is not None and kind not in found:
             found.append(kind)
     return found
-
-
-def _traced_faults(run: Path) -> Iterator[tuple[float, int, str]]:
-    """Yield the seconds, the worker and the description of each fault in the traces of `run`."""
-    for worker in RunFolder(run).existing_workers():
-        for path in (worker.older_trace, worker.trace):
-            for event in journal.read(path, "trace", dict[str, Any]):
-                if event["event"] == "fault":
-                    peer = f" (worker {event['peer']})" if "peer" in event else ""
-                    yield event["s"], worker.me, f'"{event["what"]}"{peer}'
 
 
 class ReplayedWorker(Communicator):
@@ -219,8 +213,6 @@ class ReplayedWorker(Communicator):
         self._exact = exact
         self._until = until if until.worker == me else StopCondition()
         super().__init__(spec, shared, cast(Connection, None))
-        if self.tape.has_earlier_step_sizes:
-            use_earlier_rules(self.worker)
 
     def run_in_thread(self) -> None:
         """Repeat what the worker did, from its start to its end."""
@@ -270,22 +262,7 @@ class ReplayedWorker(Communicator):
         where = f"worker {self.spec.me}, step {self.worker.context.clock.steps}, {self.now_s:.3f} s"
         if not self._exact:
             what += ". The run had another processor or other libraries, which can cause this"
-        what += self.explain_earlier_fault()
         return RuntimeFault(f"the first difference is at {where}: {what}")
-
-    def explain_earlier_fault(self) -> str:
-        """Return the end of an error message if an earlier release met a fault by now, or ""."""
-        if not self.tape.has_earlier_protocol:
-            return ""
-        at_s, worker, what = min(_traced_faults(self._run), default=(math.inf, 0, ""))
-        if at_s > round(self.now_s, 6):  # as a trace rounds it
-            return ""
-        before_s = math.floor(1000 * at_s - 0.001) / 1000
-        return (
-            f". At {before_s:.3f} s, worker {worker} met the fault {what}, and this version "
-            "handles such faults differently from the release that made the recording. Replay up "
-            f"to then with --worker {self.spec.me} --until {before_s:.3f}s, or use that release"
-        )
 
     def _stop_replay(self) -> None:
         """Stop the replay at all workers, and load the shared parameter vector into the model."""
@@ -348,7 +325,7 @@ class ReplayedWorker(Communicator):
     def _send_packets(self) -> None:
         dtype = self.shared.state.dtype
         for packet in self.worker.outbox:
-            line = self.tape.entry_for_packet(packet)
+            line = sent_packet_entry(packet)
             recorded = self.tape.next
             if line != recorded:
                 if self._exact or packet.payload is None or not same_message(line, recorded):

@@ -22,8 +22,7 @@ with zeros, follows the updates after the peer's snapshot, and adds the snapshot
 come. So the others continue, however long that takes.
 
 One rule lengthens the steps as far as the workers' updates are independent (`step_size.py`). The
-guard of quality (experiments/methods) shows what each of its parts earns. A replay of an earlier
-release uses that release's rules (`runtime/replay/earlier_rules.py`).
+guard of quality (experiments/methods) shows what each of its parts earns.
 
 The slowest of a worker's links decides its rate, because all peers need the same updates. If two
 workers differ about who is alive, the shares do not add up to 1 for a moment, but a is still the

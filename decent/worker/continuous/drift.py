@@ -79,12 +79,9 @@ def describe_drift(stats: Mapping[str, Any]) -> str:
 class DriftCorrection:
     """Decides in which rounds drift is corrected."""
 
-    lr_factor = LR_FACTOR
-    gain = 1 / LR_FACTOR
-
     def __init__(self) -> None:
         self.is_wanted = False
-        self.watched_rounds = 0
+        self._watched_rounds = 0
         self._corrected_rounds = 0  # in a row, with the next one
 
     @property
@@ -100,13 +97,13 @@ class DriftCorrection:
     @property
     def update_scale(self) -> float:
         """The factor that scales updates up, to compensate for the reduced learning rate."""
-        return self.gain if self.has_short_steps else 1.0
+        return 1 / LR_FACTOR if self.has_short_steps else 1.0
 
     def on_round(self, delay: float) -> None:
         """Decide whether the next round corrects drift. Updates are `delay` steps stale."""
-        self.watched_rounds += 1
+        self._watched_rounds += 1
         is_prompt = delay <= (DELAY_TO_END if self.is_corrected else DELAY_TO_BEGIN)
-        if self.is_wanted and is_prompt and self.watched_rounds > FIRST_ROUNDS:
+        if self.is_wanted and is_prompt and self._watched_rounds > FIRST_ROUNDS:
             self._corrected_rounds += 1
         else:
             self.stop()

@@ -51,6 +51,8 @@ from decent.worker.wire import messages as m
 
 STATUS_S = 0.05
 """the least time between two statuses, unless the worker has reached another stage"""
+PROMPT_STATUSES = 16
+"""A large run sends so many statuses without its usual pause, so that link rates rise early."""
 
 
 class ContinuousMeans:
@@ -238,7 +240,7 @@ class ContinuousMeans:
     def _min_status_interval_s(self) -> float:
         """The minimum interval between status messages while a large run trains. It grows with the
         number of workers, so that the message rate stays constant."""
-        if self._statuses_with_news < self.context.limits.prompt_statuses:
+        if self._statuses_with_news < PROMPT_STATUSES:
             return 0.0
         is_usual = self.replica.is_large and not (self.sender.ending or self.replica.screen.holds)
         return STATUS_S * self.replica.workers if is_usual else 0.0
@@ -275,7 +277,7 @@ class ContinuousMeans:
             "stage": self._current_stage,
             "weight": self.sender.effective_weight if self.recovery.has_parameters else 0.0,
             "steps": context.clock.steps,
-            "report": screen.dated_report if context.limits.rules.dates_reports else screen.report,
+            "report": screen.dated_report,
             "recent": screen.recent,
             "round_s": self.sender.round_s,
             "flushed": self.sender.flushed,
@@ -318,8 +320,8 @@ class ContinuousMeans:
         if has_both and status.root == history.root and not lacks_too_much:
             self.context.stats.exchanged_s[str(status.src)] = round(self.context.now_s, 3)
         self._has_news |= self.replica.screen.holds  # it may decide what this worker does
-        # A new peer, or one that holds a change, waits for this worker's status. Tasks still answer
-        # at the next heartbeat, because their recordings have to replay message by message.
+        # A new peer, or one that holds a change, waits for this worker's status. A script's worker
+        # answers at once, and that of a task at its next heartbeat.
         is_waiting = before is None or status.report.held_at is not None
         if is_waiting and self._progress.training.part is not None:
             self._has_news = True
@@ -512,8 +514,7 @@ class ContinuousMeans:
         """Note that training is over, and the final merge follows."""
         if not self._merges:
             self._merges = True
-            has_overtime = not self.context.limits.rules.shortens_ends
-            self.sender.end(not self._merges_whole_models, has_overtime)
+            self.sender.end(sends_rest=not self._merges_whole_models)
 
     @property
     def open(self) -> bool:

@@ -217,8 +217,7 @@ class Recovery:
         patience_s = self._context.limits.retry_least_s
         if other is not None and other.status is not None and other.peer.state == "alive":
             patience_s += 2 * (other.status.round_s + other.round_trip_s)
-        limits = self._context.limits
-        return min(patience_s, 2 * limits.retry_most_s) if limits.rules.probes else patience_s
+        return min(patience_s, 2 * self._context.limits.retry_most_s)
 
     def _ask_for_updates(self, worker: int, origin: UpdatesFromWorker) -> None:
         origin.ask_at_s = math.inf
@@ -262,7 +261,7 @@ class Recovery:
             return False
         sender = origin.source if is_asked_for and origin.source is not None else worker
         other = self._replica.others.get(sender)
-        if not context.limits.rules.probes or other is None or other.peer.state != "alive":
+        if other is None or other.peer.state != "alive":
             return False
         if origin.probed_s is None:
             origin.probed_s = context.now_s

@@ -72,7 +72,7 @@ class Replica:
         self.breaks = PeerOutages(context, self.workers)
         self.step_size = StepSize(self.workers, slots.values, power)
         self.drift = DriftCorrection()
-        self.is_large = context.limits.rules.has_collectors and self.workers >= LEAST_COLLECTORS
+        self.is_large = self.workers >= LEAST_COLLECTORS
         """whether the run has enough workers for collectors"""
         self.data_differ = False
         """whether the workers are known to have different data"""
@@ -95,9 +95,7 @@ class Replica:
         least_pieces = context.limits.least_pieces if is_for_dense_code else 0
         self.has_dense_pieces = is_for_dense_code
         self.common = CommonModel(self.slots, run, least_pieces)
-        self.screen = OutlierScreen(
-            context.me, len(self.common.spans), context.limits.rules.allows_for_delays
-        )
+        self.screen = OutlierScreen(context.me, len(self.common.spans))
         self.held = HeldParts()
         self.aside: dict[int, ErrorFeedback] = {}
         """by piece, changes of this worker that are not in its parameters"""
@@ -368,7 +366,7 @@ class Replica:
     def _hold(self, entry: StoredUpdate, update: SparseVector | DenseVector, factor: float) -> bool:
         """Hold this worker's own `update` if those of peers are to come. Return whether it does."""
         context = self.context
-        if not context.limits.rules.holds_own_part or self.data_differ or factor >= 0:
+        if self.data_differ or factor >= 0:
             return False
         delays_s = [
             other.round_trip_s / 2 + other.meter.receipt.delay_s

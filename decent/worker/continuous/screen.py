@@ -60,11 +60,10 @@ class UnsentChanges:
 class OutlierScreen:
     """Detects whether the updates of worker `me` are far larger than its peers'.
 
-    `pieces` is the number of pieces in the model. For `allows_for_delays`, see `compat.tape.Rules`.
+    `pieces` is the number of pieces in the model.
     """
 
-    def __init__(self, me: int, pieces: int, allows_for_delays: bool) -> None:
-        self._allows_for_delays = allows_for_delays
+    def __init__(self, me: int, pieces: int) -> None:
         self.report = Report(me, step=0, change=0.0, degree=Degree.SLIGHT)
         self.holds = False
         self.scale = 1.0  # makes up for a lowered learning rate
@@ -123,7 +122,7 @@ class OutlierScreen:
         if distance > ROUNDING * norm:  # else the latest steps have not reached the communicator
             size = self.scale * distance / math.sqrt(difference.size * steps)
             unsent.step = step
-        lateness = max(1.0, steps / planned) if self._allows_for_delays and is_gradual else 1.0
+        lateness = max(1.0, steps / planned) if is_gradual else 1.0
         self._full_size = size
         self._measured_at = step
         usual = max(self.usual, size) if lateness > 1 else self.usual
@@ -160,9 +159,7 @@ class OutlierScreen:
         self._recent_step = step
         own = replace(self.report, step=step)
         others = [_report_at(step, status) for status in statuses]
-        reports = [replace(own, usual=self.recent), *others]
-        if self._allows_for_delays:
-            reports = [*map(_backdate_held_report, reports)]
+        reports = [*map(_backdate_held_report, [replace(own, usual=self.recent), *others])]
         verdict = find_excluded_from_mean(reports)
         # In the first rounds, one worker may have measured only pieces that hardly change.
         is_early = any(each.step <= LAG for each in reports)

@@ -5,8 +5,7 @@ a local step, and is planned to take as long as a step. If steps are too short f
 model is too large, or a GPU copies its values only every few steps, a round takes several steps.
 
 After the last step, further rounds send what is left, for a limited time. A *flush* does the same
-after any step. If much is still unsent then, the workers take a mean of their models. Recordings up
-to format 8 have *overtime* in its place.
+after any step. If much is still unsent then, the workers take a mean of their models.
 """
 
 from __future__ import annotations
@@ -118,7 +117,6 @@ class Sender:
         )
         self._began_s: float | None = None  # when the first round began
         self._end_s: float | None = None  # when the last round has to begin
-        self._overtime_s = 0.0  # after that
         self._has_dropped_rest = False
         self._planned_steps = 1  # of the latest round
         self._was_timed = False  # whether the time of a step was known when that was planned
@@ -138,22 +136,16 @@ class Sender:
     @property
     def needs_mean(self) -> bool:
         """True if the common model lacks much of what this worker has learned."""
-        context = self._context
-        is_notable = context.stats.unsent_share > NOTABLY_UNSENT and not self._has_dropped_rest
-        return is_notable and context.limits.rules.shortens_ends
+        return self._context.stats.unsent_share > NOTABLY_UNSENT and not self._has_dropped_rest
 
     def weights(self) -> list[float]:
         """Return the weights of this worker and of the peers that are not dead."""
         statuses = [other.status for other in self._replica.peers_not_dead]
         return [self.weight, *(each.weight for each in statuses if each is not None)]
 
-    def end(self, sends_rest: bool, has_overtime: bool = False) -> None:
+    def end(self, sends_rest: bool) -> None:
         """Note that training is over. Without `sends_rest`, the merge sends unsent changes."""
         self.ending = True
-        if has_overtime and self._began_s is not None and not self._has_dropped_rest:
-            self._overtime_s = self._context.limits.rules.overtime * (
-                self._context.now_s - self._began_s
-            )
         self.done = not sends_rest
         if self.done and not self._has_dropped_rest:  # the merge takes all that is left
             self._context.stats.unsent_share = 0.0
@@ -586,15 +578,14 @@ class Sender:
         stats.wants_drift_correction = replica.drift.is_wanted
         replica.data_differ = self._progress.data_differ
         is_sgd = 0 < replica.step_size.power < 1
-        is_allowed = self._context.limits.rules.corrects_drift and not self._has_script_written
-        if is_sgd and is_allowed and replica.data_differ:
+        if is_sgd and replica.data_differ and not self._has_script_written:
             delay = self._staleness() + bool(round.collectors) * self._planned_steps
             replica.drift.on_round(delay)
             is_opposed = replica.step_size.opposition > drift.OPPOSED
             stats.opposed_rounds += is_opposed and delay <= drift.DELAY_TO_BEGIN
         else:
             replica.drift.stop()
-        replica.screen.scale = 1 / replica.drift.lr_factor if replica.drift.has_short_steps else 1.0
+        replica.screen.scale = replica.drift.update_scale
         stats.drift_rounds += replica.drift.is_corrected
 
     # rounds
@@ -645,7 +636,7 @@ class Sender:
             self._planned_steps = min(self._planned_steps, max(1, int(plan.seconds / step_s)))
             self.next_step = round.steps + self._planned_steps
 
-    def _is_late(self, deadline_s: float, overtime_s: float) -> bool:
+    def _is_late(self, deadline_s: float, overtime_s: float = 0.0) -> bool:
         if self._context.stats.unsent_share > MUCH_UNSENT:
             # A peer that reads the model takes the link from the updates.
             deadline_s = max(deadline_s, self._replica.read_s if self.ending else 0.0) + overtime_s
@@ -676,7 +667,7 @@ class Sender:
         if self._flush is not None and self.is_flushing and round.steps == context.clock.steps:
             self._count_flush_round(self._flush, round, is_all_sent)
         if self._end_s is not None:
-            self.done = is_all_sent or self._is_late(self._end_s, self._overtime_s)
+            self.done = is_all_sent or self._is_late(self._end_s)
             self._outbox.free_s = max(self._outbox.free_s, context.now_s + round.seconds / 8)
         self._budget.on_round(round.seconds, 0.0 if round.bits else context.now_s - round.began_s)
         stats.dense_rounds += bool(round.bits)
@@ -707,5 +698,5 @@ class Sender:
         step_size.on_round(round.share, round.length, machines, warm, bool(round.collectors))
         stats = self._context.stats
         stats.speed = part.speed if self._progress.is_speed_known else 1.0
-        stats.lr_factor = self._replica.drift.lr_factor if corrects_drift else step_size.lr_factor
+        stats.lr_factor = drift.LR_FACTOR if corrects_drift else step_size.lr_factor
         self._context.set_lr_factor(stats.lr_factor)

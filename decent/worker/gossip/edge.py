@@ -122,9 +122,7 @@ class EdgeModel:
         if self._own_code:  # which may need as many bytes as the values have
             pieces = slots.chunks
         self.z = CommonModel(slots, context.run_loop if self.has_dense_code else None, pieces)
-        may_factor = (
-            self.has_dense_code and context.limits.rules.sends_factors and not self._own_code
-        )
+        may_factor = self.has_dense_code and not self._own_code
         self.has_factors = may_factor and self._tensors.are_mostly_wide
         if self.has_factors or (self._own_code and self._own_code.takes_tensors):
             most = widest_piece(slots.chunk) * 9 // 8  # which a frame holds too, in two bits
@@ -184,10 +182,10 @@ class EdgeModel:
         mixes = may_mix and state.distance is None
         if mixes:
             state.distances += changes.norm
-        elif self._context.limits.rules.settles_in_turns:
-            if (state.number + piece) % 2 == self._is_first:
-                terms = m.Terms(0, 0.0, mixes, self.checksum(piece))
-                return Half(terms, np.zeros(1, np.uint8), _no_change())
+        elif (state.number + piece) % 2 == self._is_first:  # it is the peer's turn
+            terms = m.Terms(0, 0.0, mixes, self.checksum(piece))
+            return Half(terms, np.zeros(1, np.uint8), _no_change())
+        else:
             weight = 1.0
         if mixes and self._own_code:
             return self._own_half(piece, changes, weight, self._own_code)
@@ -227,7 +225,7 @@ class EdgeModel:
 
     def _approach(self, changes: Changes, before: float) -> tuple[Changes, float | None]:
         """Return what to send while z approaches the model, and the new `Piece.distance`."""
-        if not (self.has_dense_code and self._context.limits.rules.settles_in_turns):
+        if not self.has_dense_code:
             return changes, changes.norm if changes.norm < SETTLED * before else None
         starts = range(0, changes.values.size, m.GROUP)
         largest = np.maximum.reduceat(np.abs(changes.values), starts)

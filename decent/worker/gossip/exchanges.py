@@ -434,8 +434,7 @@ class EdgeGossip:
         if refusal:
             return  # the peer will repeat it
         if message.seq == state.number + 1 and state.sent is not None:
-            if self.context.limits.rules.keeps_early_halves:
-                edge.early[piece] = message, payload.copy()
+            edge.early[piece] = message, payload.copy()
             return
         if state.sent is None and self._must_postpone(edge, piece):
             edge.postponed[piece] = m.Packet(message, payload.copy())

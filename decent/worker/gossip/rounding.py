@@ -57,11 +57,6 @@ class GridEncoding(Encoding, ABC):
     def _largest_steps(self, values: Array, span: slice) -> Array | None:
         """Return the coarsest grid for each group of `values`, or None to send them unchanged."""
 
-    @property
-    def _packs(self) -> bool:
-        """True if numbers below 16 are stored two to a byte. Deflate then needs fewer bits."""
-        return True
-
     def _on_other_z(self, peer: int) -> None:
         """Note that the z of `peer` has turned out to differ."""
 
@@ -87,7 +82,7 @@ class GridEncoding(Encoding, ABC):
         folded = (numbers << 1) ^ (numbers >> 63)  # 0, −1, 1, … become 0, 1, 2, …
         width = max(1, -(-int(folded.max()).bit_length() // 8))
         planes: Array = folded.view(np.uint8).reshape(-1, 8).T[:width]
-        if folded.max() < 16 and self._packs and values.size > 1:
+        if folded.max() < 16 and values.size > 1:  # two to a byte, so that deflate needs fewer bits
             planes = np.append(planes, np.uint8(0))
             planes = planes[:-1:2] | planes[1::2] << 4
         deflate = zlib.compressobj(1, wbits=RAW_DEFLATE, strategy=zlib.Z_RLE)
@@ -154,11 +149,7 @@ class EdgeEncoding(GridEncoding):
         step_s = context.clock.step_s or math.inf
         is_slow = bit_s > SLOW_STEPS * step_s
         is_long = FINE_BITS * bit_s > max(LONG_S, COSTLY * context.clock.steps * step_s)
-        return is_slow and is_long and self.may_coarsen and context.limits.rules.shortens_ends
-
-    @property
-    def _packs(self) -> bool:
-        return self.gossip.context.limits.rules.shortens_ends
+        return is_slow and is_long and self.may_coarsen
 
     def _on_other_z(self, peer: int) -> None:
         if peer in self.gossip.edges:

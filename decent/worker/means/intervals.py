@@ -50,7 +50,7 @@ REMEMBERED = 64
 """number of parts that a worker remembers to have taken part in"""
 LAST_MEAN = 1 << 50
 """the highest round of a part; a message about a higher one is ignored"""
-STORED = "begun", "_joined", "_called", "_asked", "_began"
+STORED = "begun", "_joined", "_called", "_began"
 """the plain values in a checkpoint"""
 KEPT = 4
 """number of closed parts that are stored, for peers that ask again"""
@@ -73,7 +73,6 @@ class PeriodicAveraging(AllReduceRounds):
     over: bool = False  # no further part is begun
     _called: int = 0  # the parts before this number are due
     _called_at_request: int = 0  # its value after the schedule has last asked for a mean
-    _asked: float = 0.0  # local time at which the schedule has last asked for a mean
     _began: float = -math.inf  # local time at which the last mean has begun
     _returned: bool = False  # has restarted, and does not know which part is next
     _open: dict[int, int] = field(default_factory=dict)
@@ -92,7 +91,7 @@ class PeriodicAveraging(AllReduceRounds):
     def __post_init__(self) -> None:
         self.parts = min(PARTS, self.slots.chunks)
         # Two open means of the same part would both subtract its deviation.
-        self._ahead = AHEAD if self.context.limits.rules.overlaps_means else min(AHEAD, self.parts)
+        self._ahead = min(AHEAD, self.parts)
         for_differences, for_values = self.codec.for_means
         self._sends_differences = for_differences != for_values
 
@@ -114,11 +113,7 @@ class PeriodicAveraging(AllReduceRounds):
 
     def request(self) -> None:
         """Start or queue the next mean, unless a peer has called one since the last request."""
-        time = self.context.time
-        is_covered = self._began > (time + self._asked) / 2
-        if self.context.limits.rules.asks_once:
-            is_covered = self._called > self._called_at_request
-        self._asked = time
+        is_covered = self._called > self._called_at_request
         self.context.stats.means_due += 1
         if self._returned:  # another worker may know which part is next
             self._returned = False
@@ -172,7 +167,7 @@ class PeriodicAveraging(AllReduceRounds):
         The peer may have the result of any other one, and use it when it wakes up.
         """
         for reduction in self.values():
-            if self.context.limits.rules.skips_silent and not reduction.started:
+            if not reduction.started:
                 self._exclude(reduction, {peer})
 
     def poll(self) -> None:
@@ -192,8 +187,7 @@ class PeriodicAveraging(AllReduceRounds):
         return is_next and len(self._open) < self._ahead and not self.over
 
     def _absent_workers(self) -> set[int]:
-        silent = ("silent",) if self.context.limits.rules.skips_silent else ()
-        return super()._absent_workers() | self._workers_in_state("dead", *silent)
+        return super()._absent_workers() | self._workers_in_state("dead", "silent")
 
     def _chunks_of_part(self, number: int) -> range:
         """Return the chunks of the model that all-reduce `number` averages."""
@@ -242,15 +236,11 @@ class PeriodicAveraging(AllReduceRounds):
         weight = share * self.weight * self.batch_share()
         reduction = self.begin(round, vector, weight, first_tree, encoding, report)
         if number % self.parts == 0:  # the other parts follow at all workers
-            self._announce_all_reduce(reduction)
+            reduction.send_heartbeats()  # which tell them that a mean has begun
         closed = [round for round, reduction in self.items() if reduction.closed]
         for round in closed[:-KEPT]:
             del self[round]
         self._begin_next_all_reduce()
-
-    def _announce_all_reduce(self, reduction: TreeAllReduce) -> None:
-        """Tell the other workers that an all-reduce has begun."""
-        reduction.send_heartbeats()
 
     def _copy_part(self, number: int, time: float) -> Array:
         vector = np.empty_like(self.slots.array[0, self._span_of_part(number)])
@@ -286,7 +276,7 @@ class PeriodicAveraging(AllReduceRounds):
         """
         self._latest.clear()
         for_differences, for_values = self.codec.for_means
-        if not (self.context.limits.rules.rounds_lone_merge and self._sends_differences):
+        if not self._sends_differences:
             for_values = Codec()
         if len(self._common) < self.parts:
             unchanged = self.changes is None or self._is_on_one_machine()
@@ -436,6 +426,7 @@ class PeriodicAveraging(AllReduceRounds):
         stored = {name: getattr(self, name) for name in STORED}
         changes = None if self.changes is None else self.changes.state()
         stored["called_at_request"] = self._called_at_request
+        stored["_asked"] = 0.0  # unused, but required by the file format
         return {**stored, "parts": parts, "changes": changes}
 
     def restore(self, state: Mapping[str, Any]) -> None:

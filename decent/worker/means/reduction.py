@@ -42,7 +42,7 @@ from msgspec.structs import replace
 
 from decent.topology import Topology
 from decent.topology.healing import HealingGraph
-from decent.worker.context import Context, Limits
+from decent.worker.context import Context
 from decent.worker.flow import MIN_WINDOW, ChunkStream
 from decent.worker.means import screening
 from decent.worker.means.encoding import Encoding
@@ -53,6 +53,8 @@ FIRST_MEAN = 1 << 40
 """the round of the first mean during the run (see `intervals`); the final merge is round 0"""
 QUEUED_S = 1.0
 """If chunks to all peers take longer, they queue on the uplink, and the peers share one window."""
+MAX_TREES = 64
+"""the most spanning trees that the chunks of a mean use in turn"""
 STALE_WEIGHT = 1e-15
 """the factor of a model that is behind, in a merge. With 0, its chunks could not be rounded"""
 
@@ -108,12 +110,9 @@ def spanning_tree(
 
 
 def spanning_trees(
-    topology: Graph,
-    dead: Container[int] = (),
-    most: int = Limits.trees,
-    slow: Container[m.Pair] = (),
+    topology: Graph, dead: Container[int] = (), slow: Container[m.Pair] = ()
 ) -> list[Tree]:
-    """Return up to `most` spanning trees, over which an all-reduce spreads its chunks.
+    """Return up to `MAX_TREES` spanning trees, over which an all-reduce spreads its chunks.
 
     Other messages use the first. If the dead workers cut the graph, there is only one tree, so that
     few workers without an edge have to connect.
@@ -123,7 +122,8 @@ def spanning_trees(
     for worker, parent in first.items():
         if parent is not None and parent not in neighbours(worker):
             return [first]
-    return [first, *(spanning_tree(topology, dead, root, slow) for root in sorted(first)[1:most])]
+    roots = sorted(first)[1:MAX_TREES]
+    return [first, *(spanning_tree(topology, dead, root, slow) for root in roots)]
 
 
 class TreePosition(NamedTuple):
@@ -140,7 +140,6 @@ class _TreeChoice:
     topology: Graph = field(compare=False)
     topology_id: int
     dead: tuple[int, ...]
-    most: int
     slow: tuple[m.Pair, ...]
 
 
@@ -151,7 +150,7 @@ def _trees_with_children(choice: _TreeChoice) -> list[tuple[Tree, dict[int | Non
     They are cached, because all workers of a simulation and all their means need the same.
     """
     found = []
-    for tree in spanning_trees(choice.topology, {*choice.dead}, choice.most, {*choice.slow}):
+    for tree in spanning_trees(choice.topology, {*choice.dead}, {*choice.slow}):
         children: dict[int | None, list[int]] = {}
         for child, parent in tree.items():
             children.setdefault(parent, []).append(child)
@@ -244,7 +243,7 @@ class TreeAllReduce:
 
     def _find_places(self, slow: tuple[m.Pair, ...]) -> list[TreePosition]:
         """Return this worker's place in each of the trees that avoid the `slow` edges."""
-        choice = _TreeChoice(self.topology, id(self.topology), self.dead, self.limits.trees, slow)
+        choice = _TreeChoice(self.topology, id(self.topology), self.dead, slow)
         trees = _trees_with_children(choice)
         return [TreePosition(tree[self.me], [*below.get(self.me, ())]) for tree, below in trees]
 
@@ -440,7 +439,7 @@ class TreeAllReduce:
 
     @property
     def _is_in_order(self) -> bool:
-        return self.limits.rules.merges_in_order and self.round < FIRST_MEAN
+        return self.round < FIRST_MEAN
 
     def _peers_with_room(self) -> list[int]:
         """Return the peers to which a further chunk may be sent now."""

@@ -110,7 +110,7 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
         peers = [peer for peer in self.peers.values() if peer.is_connected]
         chunks_s = {p.id: p.round_trip.chunk_s for p in peers if p.round_trip.chunk_s}
         messages_s = {p.id: p.least_round_trip_s for p in peers}
-        for times_s in (chunks_s, messages_s) if self.context.limits.rules.finds_slow_edges else ():
+        for times_s in (chunks_s, messages_s):
             limit_s = SLOWER * min(times_s.values(), default=0.0) + SLOWER_S
             yield from ((min(me, k), max(me, k)) for k, each in times_s.items() if each > limit_s)
 

@@ -100,8 +100,7 @@ class GossipMethod(WholeModels):
 
     def _checked_weight(self) -> float:
         """Return the weight of the present parameters, after a look at the latest steps."""
-        if self.context.limits.rules.screens_gossip:
-            self._screen.check()
+        self._screen.check()
         return self.weight()
 
     def _weight_factor(self) -> float:

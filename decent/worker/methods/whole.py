@@ -8,7 +8,6 @@ from decent.schedule import EVERYONE, Never, takes_means
 from decent.worker.means.encoding import Encoding
 from decent.worker.means.intervals import PeriodicAveraging
 from decent.worker.means.reduction import FIRST_MEAN, TreeAllReduce
-from decent.worker.means.uncalled_means import UncalledMeans
 from decent.worker.methods.base import LEAST_WEIGHT, Method, WorkerParts
 from decent.worker.pairs.exchanges import Exchanges
 from decent.worker.peers.departure import Departure
@@ -37,8 +36,7 @@ class WholeModels(Method):
     ) -> None:
         context = parts.context
         slots = parts.mixer.slots
-        kind = PeriodicAveraging if context.limits.rules.calls_to_means else UncalledMeans
-        means = kind(
+        means = PeriodicAveraging(
             context,
             parts.graph,
             parts.peers,
@@ -48,7 +46,7 @@ class WholeModels(Method):
             slots=slots,
             batch_share=lambda: parts.progress.batch_share,
         )
-        if takes_means(parts.schedule) and context.limits.rules.screens:
+        if takes_means(parts.schedule):
             means.begin_reporting()
         exchanges = exchanges or Exchanges(context, parts.mixer, parts.peers)
         super().__init__(parts, exchanges, means, lambda: encoding or Encoding())

@@ -172,7 +172,7 @@ class Exchanges:
             return
         flight = exchange.in_flight[chunk]
         # After a break, old values would pull the peer back. An exact reply does not refer to them.
-        is_old = self.context.time > exchange.started + FEW and self.context.limits.rules.probes
+        is_old = self.context.time > exchange.started + FEW
         if flight.sent is None or (is_old and self.mixing.is_exact):
             exchange.shared = False  # perhaps the peer cannot read the shared memory
             flight.sent = self.mixing.encode_request(peer.id, chunk)

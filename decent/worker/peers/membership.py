@@ -31,6 +31,8 @@ from decent.worker.peers.peer import Peer, Peers, ReplyCache
 from decent.worker.progress import ProgressTracker
 from decent.worker.wire import messages as m
 
+BEATS_PER_ANSWER = 4
+"""One heartbeat in so many asks for an answer, which measures the round trip."""
 MOST_COUNTS = 200
 """changes of the number of members that are kept for the report"""
 
@@ -214,7 +216,7 @@ class Membership:
             self.overlay.publish()
         self.beat_at_s = now_s + self.context.limits.beat_s
         measured = self.context.stats.round_trips_s
-        asks = self._beats % self.context.limits.beats_per_answer == 0
+        asks = self._beats % BEATS_PER_ANSWER == 0
         report = self.progress.report()
         for peer in self.peers.values():
             if peer.is_handshake_complete:
@@ -357,7 +359,7 @@ class Membership:
             stats.members.append((round(self.context.now_s, 1), self.progress.step, count))
 
     def _check_peers(self) -> None:
-        tries_dead = self._beats % self.context.limits.beats_per_answer == 0
+        tries_dead = self._beats % BEATS_PER_ANSWER == 0
         for peer in self.peers.values():
             is_tried = peer.state != "dead" or (tries_dead and not peer.gone)
             if is_tried and not peer.is_handshake_complete:

@@ -45,7 +45,7 @@ def graph_and_members(
     n = topology.n
     is_complete = len(topology.edges) == n * (n - 1) // 2
     can_grow = settings.heals and settings.places > n > 1
-    if not context.limits.rules.lists_members or (is_complete and not can_grow):
+    if is_complete and not can_grow:
         return topology, None
     if settings.heals:
         graph = healing_graph(topology.family, n, max(n, settings.places))

@@ -79,18 +79,6 @@ def fingerprint(packet: m.Packet) -> int:
     return _header_checksum(VERSION, "", _encoder.encode(packet.message), check, None)
 
 
-def earlier_fingerprint(packet: m.Packet, version: int, fields: Sequence[str]) -> int:
-    """Return the hash that `packet` had in an older `version` of the wire protocol.
-
-    In that version its message had only these `fields`. The packet must have a payload.
-    """
-    assert packet.payload is not None
-    message = packet.message
-    values = {name: getattr(message, name) for name in fields}
-    body = {"kind": message.kind} | {k: v for k, v in values.items() if v is not msgspec.UNSET}
-    return _header_checksum(version, "", _encoder.encode(body), m.checksum(packet.payload), None)
-
-
 def decode(
     frames: Sequence[Any], run: str, dtype: np.dtype[Any], limit: int, find: Find | None = None
 ) -> m.Packet:

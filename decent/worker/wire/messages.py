@@ -223,7 +223,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
 
     share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
     claims: Annotated[tuple[Claim, ...], msgspec.Meta(max_length=MAX_CLAIMS)] = ()
-    speed: OwnWeight = 0.0  # only in recordings of format 5
+    speed: OwnWeight = 0.0  # unused; removing it changes the protocol
     rate: OwnWeight = 0.0
     is_whole: bool = False
     first_s: OwnWeight = 0.0
