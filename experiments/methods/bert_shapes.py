@@ -21,7 +21,6 @@ sys.path[0] = str(HERE.parent)
 
 from stored_tables import Row, store_rows  # noqa: E402
 
-from decent.compat.tape import Rules  # noqa: E402
 from decent.dynamics import Gossip  # noqa: E402
 from decent.runtime.communicator.calibration import measure_costs, with_factors  # noqa: E402
 from decent.schedule import Poisson, stream  # noqa: E402
@@ -49,10 +48,10 @@ def measure(name: str, costs: Costs, sends_factors: bool) -> Row:
         Poisson(),
         initial=np.zeros((1, VALUES), np.float32),
         network=Network(pair, Link(0.02), uplink_bps=BPS),
-        limits=Limits(CHUNK, costs=costs, rules=Rules(sends_factors=sends_factors)),
+        limits=Limits(CHUNK, costs=costs),
         clock=StepClock,
         codec=codecs.get("sign"),
-        shapes=SHAPES,
+        shapes=SHAPES if sends_factors else (),  # without matrices, gossip sends signs
         steps=10_000,
         learner=lambda worker: None,
         paces=[Pace(STEP_S)] * 2,

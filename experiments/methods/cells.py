@@ -150,7 +150,7 @@ def together(cell: Cell, lr: float, seed: int, words: list[str], **limits: Any) 
         deaths=cell.deaths,
         before_step=tell_mixing,
         pieces=cell.pieces,
-        shapes=Layout.of(learners[0].model).shapes,
+        shapes=limits.pop("shapes", Layout.of(learners[0].model).shapes),
         **({"dense_from": 0} if cell.bits > cell.workers else {}),  # as a large model
         **limits,
     )

@@ -1,6 +1,6 @@
 """Print the loss with and without each rule of the default: `rules.py [WORD ...]`.
 
-Words select rows by the name of their rule. The last rows put back the step sizes of 0.5.0.
+Words select rows by the name of their rule.
 """
 
 from __future__ import annotations
@@ -24,11 +24,8 @@ sys.path.append(str(Path(__file__).parents[1]))
 import virtual_workers
 from trainings import Cell, loss_together
 
-from decent.compat.tape import Rules
 from decent.learning import scaled_rates
 from decent.runtime.attached.step_size import StepSize
-from decent.runtime.replay.earlier_rules import use_earlier_rules
-from decent.worker import Worker
 from decent.worker.continuous import drift, replica, shares, step_size
 from experiments.tools.reproduce.provenance import describe_commit
 
@@ -44,20 +41,11 @@ CELLS |= {
     "text, two layers, divided": Cell("text, two layers", 0.003, 300, 4, 4, is_divided=True),
     "very slow private partner": replace(CELLS["slow private partner"], speeds=(1, 0.02)),
     "16 workers, high rate": Cell("images", 0.08, 150, 16, 16, decays=False, seeds=2),
-    # No present rule was chosen on these two.
-    "denoising": Cell("denoising", 0.006, 400, 4),
-    "fine-tuning": Cell("fine-tuning", 5e-5, 100, 4, is_dense=True, seeds=2),
 }
 
 
 def with_limits(**limits: Any) -> Change:
     return patch.object(virtual_workers, "train", partial(virtual_workers.train, **limits))
-
-
-def earlier_worker(*arguments: Any) -> Worker:
-    worker = Worker(*arguments)
-    use_earlier_rules(worker)
-    return worker
 
 
 CHANGES: dict[str, tuple[Change, list[str]]] = {
@@ -77,10 +65,10 @@ CHANGES: dict[str, tuple[Change, list[str]]] = {
         ["text, divided", "text, two layers, divided"],
     ),
     "no holding of the own part": (
-        with_limits(rules=Rules(holds_own_part=False)),
+        patch.object(replica.Replica, "_hold", return_value=False),
         ["images, late", "images, divided and late"],
     ),
-    "no collectors": (with_limits(rules=Rules(has_collectors=False)), ["12 workers"]),
+    "no collectors": (patch.object(replica, "LEAST_COLLECTORS", math.inf), ["12 workers"]),
     "no weights by speed": (
         with_limits(weighs_by_speed=False),
         ["unequal speeds", "slow private partner"],
@@ -91,17 +79,10 @@ CHANGES: dict[str, tuple[Change, list[str]]] = {
         patch.object(shares, "MOST_FACTOR", 1e9),
         ["very slow private partner"],
     ),
-    "drift: no correction": (with_limits(rules=Rules(corrects_drift=False)), [TWO_CLASSES]),
+    "drift: no correction": (patch.object(drift.DriftCorrection, "on_round"), [TWO_CLASSES]),
     "drift: no look-ahead": (patch.object(replica, "LOOK_AHEAD", 0.0), [TWO_CLASSES]),
     "drift: no lost rounds": (patch.object(drift, "LOST_ROUNDS", 0), [TWO_CLASSES]),
     "drift: no shortening": (patch.object(drift, "LONGEST", 1e9), ["one class each, corrected"]),
-    "fitted step size": (
-        patch.object(virtual_workers, "Worker", earlier_worker),
-        [
-            *("text, fast link", "text, slow link", "images, slow link", "images, late"),
-            *("mild skew", "12 workers", "32 workers", "denoising", "fine-tuning"),
-        ],
-    ),
 }
 """each change, and the cells in which it acts"""
 

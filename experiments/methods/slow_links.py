@@ -29,7 +29,6 @@ from methods.cells import Cell, PartLearner, Result, together  # noqa: E402
 from methods.experiment import GOSSIP, Choice, Trainings, mean_of  # noqa: E402
 from stored_tables import Row, store_rows  # noqa: E402
 
-from decent.compat.tape import Rules  # noqa: E402
 from decent.worker.costs import Costs  # noqa: E402
 from decent.worker.gossip.choice import RANK_WORK, SOONER  # noqa: E402
 from experiments.tools.reproduce.provenance import (  # noqa: E402
@@ -50,7 +49,8 @@ SEARCHES: Searches = {
 }
 BERT_BITS = 0.017
 """of BERT-base behind 20 Mbit/s, at steps of 0.093 s"""
-IN_SIGNS = {"rules": Rules(sends_factors=False)}
+IN_SIGNS: dict[str, Any] = {"shapes": ()}
+"""Gossip sends only signs if it does not know the matrices of the model."""
 OWN: dict[str, tuple[list[str], dict[str, Any]]] = {
     "gossip": ([GOSSIP], {}),
     "gossip in signs": ([GOSSIP], IN_SIGNS),

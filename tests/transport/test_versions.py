@@ -44,7 +44,7 @@ def test_the_messages_of_workers_are_those_of_their_version() -> None:
     digits = schemas.digits_of_workers()
     assert WIRE.get(frames.VERSION) == digits, (
         "the messages of workers or experts have changed: raise VERSION in "
-        f"decent/worker/wire/frames.py, add it to WIRE with {digits}, and see compat/tape.py"
+        f"decent/worker/wire/frames.py, and add it to WIRE with {digits}"
     )
 
 
