@@ -7,7 +7,6 @@ import mmap
 import os
 import platform
 import sys
-import time
 import uuid
 from contextlib import suppress
 from pathlib import Path
@@ -118,21 +117,6 @@ def peak_mb() -> float:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit / MB
 
 
-def resident_mb(pid: int) -> float:
-    """Return the resident memory (RSS) of a process; 0 if it has ended."""
-    with suppress(psutil.Error):
-        return float(psutil.Process(pid).memory_info().rss / MB)
-    return 0.0
-
-
-def proportional_mb(pid: int) -> float:
-    """Return the proportional memory (PSS) of a process on Linux, and its USS elsewhere."""
-    with suppress(psutil.Error):
-        found = psutil.Process(pid).memory_full_info()
-        return float(getattr(found, "pss", found.uss) / MB)
-    return 0.0
-
-
 def free_mb() -> float:
     """Return the memory that is still free; in a container, within its limit."""
     free: float = psutil.virtual_memory().available / MB
@@ -161,14 +145,6 @@ def pinned_bytes() -> int:
     return int(given) * MB
 
 
-def open_files(pid: int) -> int:
-    """Return the number of open files of a process; 0 if it has ended."""
-    with suppress(psutil.Error):
-        process = psutil.Process(pid)
-        return int(process.num_handles() if sys.platform == "win32" else process.num_fds())
-    return 0
-
-
 def open_file_limits() -> tuple[int, int]:
     """Return how many files a process may open, and how far a user can raise that; -1: no limit."""
     if sys.platform == "win32":
@@ -186,28 +162,12 @@ def allow_many_open_files() -> None:
                 return
 
 
-def child_processes(pid: int) -> list[int]:
-    """Return the processes that a process has started and that have not ended."""
-    with suppress(psutil.Error):
-        return [child.pid for child in psutil.Process(pid).children()]
-    return []
-
-
 def is_running(pid: int) -> bool:
     """Return whether a process exists and is not suspended. It may be waiting for something."""
     not_running = psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP, psutil.STATUS_ZOMBIE
     with suppress(psutil.Error):
         return pid > 0 and psutil.Process(pid).status() not in not_running
     return False
-
-
-def cpu_s() -> float:
-    """Return the CPU time of this process and its living descendants, in seconds."""
-    total_s = time.process_time()
-    for process in psutil.Process().children(recursive=True):
-        with suppress(psutil.Error):
-            total_s += sum(process.cpu_times()[:2])
-    return total_s
 
 
 def _read_proc_field(file: str, key: str) -> str:

@@ -7,16 +7,15 @@ for each value. So the processor time includes the simulation, but no sockets or
 from __future__ import annotations
 
 import multiprocessing
-import os
 import sys
 import time
 
 import msgspec
 import numpy as np
+import psutil
 
 from decent.dynamics import Gossip
 from decent.schedule import Continuous
-from decent.system.resources import resident_mb
 from decent.testing import Limits, Network, Pace, cluster
 from decent.topology import Link, family
 from decent.worker import Packet, Worker
@@ -51,7 +50,7 @@ def measure(workers: int) -> None:
     initial = np.broadcast_to(200 * noise[:VALUES], (workers, VALUES))
     limits = Limits(1 << 15, bandwidth=VALUES / 8, merges_whole=False)
     options = {"initial": initial, "network": network, "limits": limits, "clock": StepClock}
-    before_mb = resident_mb(os.getpid())
+    before_bytes = psutil.Process().memory_info().rss
     paces = [Pace(1.0, 0.03)] * workers
     run = cluster(graph, Gossip(), Continuous(), steps=100, learner=step, paces=paces, **options)
     run.run(WARM_S)
@@ -60,7 +59,7 @@ def measure(workers: int) -> None:
     start_s = time.process_time()
     run.run(WARM_S + MEASURED_S)
     steps = workers * MEASURED_S
-    copies = 1e6 * (resident_mb(os.getpid()) - before_mb) / (4 * VALUES * workers)
+    copies = (psutil.Process().memory_info().rss - before_bytes) / (4 * VALUES * workers)
     print(
         f"{workers} workers: {network.payloads / steps / 1e3:.0f} kB of values, "
         f"{network.fields / steps / 1e3:.0f} kB of other fields, "

@@ -21,7 +21,6 @@ from decent.experts.output import picture_grid
 from decent.experts.training.budget import multiply_adds
 from decent.experts.training.evaluation import (
     PairedLoss,
-    distance_to_cluster_prior,
     estimate_mean,
     evaluate,
     frechet_distance,
@@ -130,11 +129,6 @@ def test_frechet_distance_of_known_gaussians() -> None:
     assert frechet_distance(x[:, :1], x[:, :1]) == pytest.approx(0, abs=1e-9)
     with pytest.raises(ConfigError):
         frechet_distance(x, x[:, :2])
-
-
-def test_occupancy() -> None:
-    assert distance_to_cluster_prior(torch.tensor([0, 0, 1, 1]), [0.5, 0.5]) == 0
-    assert distance_to_cluster_prior(torch.tensor([0, 0, 0, 0]), [0.25, 0.25, 0.5]) == 0.75
 
 
 def test_multiply_adds_of_layers() -> None:

@@ -16,7 +16,7 @@ from decent.errors import InputWarning, TaskError
 from decent.tasks.finetune.columns import PIECE, ChatMessage, Sample, cut_text, samples_in_row
 from decent.tasks.finetune.packing import pack
 from decent.tasks.finetune.samples import is_held_out, read_samples
-from decent.tasks.finetune.templates import format_conversation
+from decent.tasks.finetune.templates import Template
 from decent.tasks.finetune.tokens import Tokens, tokenize
 
 ASKED = (ChatMessage("user", "2 + 2?"), ChatMessage("assistant", "4"))
@@ -158,7 +158,7 @@ def test_the_loss_counts_answers_only(
     messages = tuple(
         ChatMessage(("user", "assistant")[k % 2], content) for k, content in enumerate(contents)
     )
-    formatted = format_conversation(messages, own)
+    formatted = Template(own, for_training=False).search_answers(messages, None)
     answers = [content.strip() for content in contents[1::2] if content.strip()]
     assert len(formatted.answers) == len(answers)
     for place, answer in zip(formatted.answers, answers, strict=True):

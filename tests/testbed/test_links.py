@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from decent.errors import ConfigError
 from decent.schedule import stream
 from decent.topology import Link, Topology, family, load, to_networkx
-from decent.topology.links import DEFAULT_LINK, MAX_QUEUE_S, OneWayLink, all_links, update_link
+from decent.topology.links import DEFAULT_LINK, update_link
+from experiments.tools.testbed.links import MAX_QUEUE_S, OneWayLink, all_links
 
 PACKETS = st.lists(st.tuples(st.floats(0, 0.01), st.integers(40, 65_000)), min_size=1, max_size=50)
 """for each packet, the seconds since the previous one, and its bytes"""

@@ -417,11 +417,6 @@ def entropy_in_nats(pi: Sequence[float]) -> float:
 # shares of clusters
 
 
-def distance_to_cluster_prior(clusters: Tensor, pi: Sequence[float]) -> float:
-    """Return the total variation, 0 to 1, between the shares of `clusters` [N] and `pi` [K]."""
-    return _total_variation(clusters.bincount(minlength=len(pi)).double() / len(clusters), pi)
-
-
 def _total_variation(shares: Tensor, pi: Sequence[float]) -> float:
     """Return the total variation between two distributions over the clusters."""
     return 0.5 * (shares - torch.tensor(pi, dtype=torch.float64)).abs().sum().item()

@@ -89,10 +89,6 @@ class EarlierValues:
         found: Array = (self._changed != 0) & (self._lengths < 0)
         return found
 
-    def is_stored_sparsely(self, chunk: int) -> bool:
-        """Return whether the pending changes of `chunk` are stored sparsely."""
-        return bool(self._changed[chunk] and self._lengths[chunk] > 0)
-
     # before the communicator changes the vector
 
     def before_change(self, chunk: int, kind: int) -> None:

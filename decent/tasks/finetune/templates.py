@@ -127,11 +127,6 @@ class Template:
         return FormattedConversation(text, answers)
 
 
-def format_conversation(messages: Sequence[ChatMessage], tokenizer: Any) -> FormattedConversation:
-    """Return a conversation in the format of the tokenizer's own chat template."""
-    return Template(tokenizer, for_training=False).search_answers(messages, None)
-
-
 def _training_template(tokenizer: Any) -> str | None:
     """Return TRL's variant of a chat template; None if it has none, or is not installed."""
     with suppress(ImportError, ValueError, TypeError, KeyError):

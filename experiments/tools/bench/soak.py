@@ -14,6 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import psutil
 import torch
 from torch import nn
 
@@ -24,7 +25,6 @@ from decent.files.records import Status
 from decent.files.run_folder import RunFolder
 from decent.inputs.script import Script
 from decent.launcher import launch
-from decent.system.resources import child_processes, open_files, proportional_mb, resident_mb
 
 Figures = dict[str, Any]
 EARLY_S = 120.0
@@ -105,7 +105,10 @@ class Sampler:
         if at_s < self._next_s:
             return
         self._next_s = at_s + SAMPLE_S
-        sample = self._sample_resources(at_s, statuses)
+        try:
+            sample = self._sample_resources(at_s, statuses)
+        except psutil.Error:
+            return
         processes = [each for each in sample.values() if isinstance(each, dict)]
         if len(processes) < 2 * len(statuses) or not all(each["pss_mb"] for each in processes):
             return  # a process has ended since its status was sent
@@ -130,8 +133,9 @@ class Sampler:
         sample["exchanges"] = sum(each.get("completed", 0) for each in statuses)
         for each in statuses:
             me = each["worker"]
-            sample[f"training_{me}"] = _process_resource_use(each["pid"])
-            for child in child_processes(each["pid"]):
+            training = psutil.Process(each["pid"])
+            sample[f"training_{me}"] = _process_resource_use(training)
+            for child in training.children():
                 sample[f"communicator_{me}"] = _process_resource_use(child)
             for journal in JOURNALS:
                 file = RunFolder(self._folder).worker(me).path / f"{journal}.jsonl"
@@ -140,11 +144,12 @@ class Sampler:
         return sample
 
 
-def _process_resource_use(pid: int) -> Figures:
+def _process_resource_use(process: psutil.Process) -> Figures:
+    memory = process.memory_full_info()
     return {
-        "rss_mb": resident_mb(pid),
-        "pss_mb": proportional_mb(pid),
-        "open_files": open_files(pid),
+        "rss_mb": memory.rss / 2**20,
+        "pss_mb": memory.pss / 2**20,
+        "open_files": process.num_fds(),
     }
 
 

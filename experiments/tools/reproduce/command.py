@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from experiments.tools.reproduce import ExperimentResult
 
 
-@click.command(short_help="Repeat a paper's experiment.")
+@click.command(short_help="Repeat an experiment, and check its figures.")
 @click.argument("name", required=False, metavar="NAME")
 @click.option("--list", "listing", is_flag=True, help="List the experiments and their claims.")
 @click.option("--fast", is_flag=True, help="Make a smaller run that takes at most a minute.")

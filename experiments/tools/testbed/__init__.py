@@ -24,8 +24,9 @@ from typing import Any
 from decent.errors import ConfigError, RuntimeFault, did_you_mean
 from decent.launcher.hosts import relay_output
 from decent.topology import Edge, Link, Topology
-from decent.topology.links import DEFAULT_LINK, all_links, update_link
+from decent.topology.links import DEFAULT_LINK, update_link
 from experiments.tools.testbed import hosts
+from experiments.tools.testbed.links import all_links
 from experiments.tools.testbed.netem import Netem
 from experiments.tools.testbed.switch import Switch
 

@@ -10,8 +10,8 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 
 from decent.topology import Edge, Link
-from decent.topology.links import MAX_QUEUE_S
 from experiments.tools.testbed.hosts import FIRST_ADDRESS, join_by_bridge, run_tool
+from experiments.tools.testbed.links import MAX_QUEUE_S
 
 
 class Netem:

@@ -27,8 +27,8 @@ from pathlib import Path
 from decent.errors import ConfigError
 from decent.schedule import stream
 from decent.topology import Edge, Link
-from decent.topology.links import OneWayLink
 from experiments.tools.testbed.hosts import CONTAINER, FIRST_ADDRESS, run_tool, set_address
+from experiments.tools.testbed.links import OneWayLink
 
 TUN = Path("/dev/net/tun")
 TUNSETIFF, TUNSETOFFLOAD = 0x400454CA, 0x400454D0
