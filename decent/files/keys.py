@@ -86,7 +86,7 @@ def read_keys(path: Path) -> Keys:
 
 def _parse_keys(path: Path, data: bytes) -> Keys:
     try:
-        table = tomllib.loads(text_files.decode(data))
+        table = tomllib.loads(text_files.decode(data, path))
     except (ValueError, RecursionError):
         table = {}
     table = compat.upgrade_data("keys", table, path)

@@ -47,7 +47,7 @@ def _too_many_digits() -> OverLimit:
 
 def check_file_size(path: Path, max_bytes: int) -> None:
     """Raise OverLimit if the file has more than `max_bytes`, without reading it."""
-    _check_size(path.stat().st_size, max_bytes)
+    check_size(path.stat().st_size, max_bytes)
 
 
 def read_bytes(path: Path, max_bytes: int) -> bytes:
@@ -57,11 +57,12 @@ def read_bytes(path: Path, max_bytes: int) -> bytes:
     with path.open("rb") as file:
         while block := file.read(MIB):  # a pipe has no size, and may never end
             data += block
-            _check_size(len(data), max_bytes)
+            check_size(len(data), max_bytes)
     return bytes(data)
 
 
-def _check_size(size: int, max_bytes: int) -> None:
+def check_size(size: int, max_bytes: int) -> None:
+    """Raise OverLimit if a file of `size` bytes has more than `max_bytes`."""
     if size > max_bytes:
         raise OverLimit(
             f"the file is larger than {max_bytes / MIB:g} MiB, the limit for its kind",

@@ -1,9 +1,8 @@
 """Reads text that people have written or saved: configurations, topologies, lists of hosts, keys,
 captions, training texts.
 
-Programs save text in different encodings. A byte-order mark, UTF-8 and UTF-16 are recognised. Older
-code pages, such as Windows-1252 or GBK, leave no mark, so they are guessed; the guess is reported,
-because it may be wrong. The text that is returned has "\\n" at the end of each line.
+Text is UTF-8, with or without a byte-order mark, and its file may be compressed. The text that is
+returned has "\\n" at the end of each line.
 """
 
 from __future__ import annotations
@@ -12,39 +11,29 @@ import codecs
 import io
 import re
 import unicodedata
-import warnings
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from pathlib import Path
-from typing import BinaryIO, NamedTuple, TextIO
+from pathlib import Path, PurePath
+from typing import BinaryIO, TextIO
 
-from decent.errors import InputWarning
+from decent.errors import ConfigError
 from decent.files import limits
 
 Opener = Callable[[], AbstractContextManager[BinaryIO]]
-MARKS = {
-    codecs.BOM_UTF8: "utf-8-sig",
-    codecs.BOM_UTF32_LE: "utf-32",  # before UTF-16, whose mark it begins with
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
-WESTERN = "cp1252"
-OTHER_SCRIPTS = [
-    *("cp1250", "cp1251", "cp1253", "cp1255", "cp1256", "koi8_r"),
-    *("gb18030", "big5", "cp932", "euc_jp", "cp949"),
-]
-"""code pages that are common enough to be guessed"""
-FOREIGN_WORD = re.compile(rb"[A-Za-z]*[\x80-\xff][A-Za-z\x80-\xff]*")
+COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "xz", ".zst": "zstd", ".zstd": "zstd"}
+UNDECODED = re.compile("[\udc80-\udcff]")
+"""what Python's "surrogateescape" makes of an invalid byte"""
 SAMPLE = 1 << 16
-"""bytes from which an encoding is guessed"""
+"""bytes at the start of a file that are enough for `is_text`"""
 
 
-class Encoding(NamedTuple):
-    """A text's encoding as a Python codec name, and whether it had to be guessed."""
+class NotUtf8(ConfigError):
+    """A text is in another encoding, or damaged."""
 
-    name: str
-    guessed: bool = False
+
+def _not_utf_8(name: object, line: int) -> NotUtf8:
+    where = f"{name}: line {line}" if name else f"line {line}"
+    return NotUtf8(f"{where} is not UTF-8 text", remedy="save the file as UTF-8")
 
 
 def find_files(root: Path, pattern: str = "*") -> list[Path]:
@@ -59,54 +48,73 @@ def find_files(root: Path, pattern: str = "*") -> list[Path]:
     ]
 
 
-def read(path: Path, max_bytes: int | None = None) -> str:
-    """Return the text in a file. Warns if its encoding had to be guessed.
-
-    Raises `limits.OverLimit` if the file has more than `max_bytes`.
-    """
-    data = path.read_bytes() if max_bytes is None else limits.read_bytes(path, max_bytes)
-    encoding = encoding_of(data)
-    if encoding.guessed:
-        warnings.warn(f"{path}: {describe_encoding(encoding)}", InputWarning, stacklevel=2)
-    return decode(data, encoding)
+def uncompressed_name(path: PurePath) -> PurePath:
+    """Return a path without the suffix of its compression: a.csv for a.csv.gz."""
+    return path.with_suffix("") if path.suffix.lower() in COMPRESSIONS else path
 
 
 @contextmanager
-def open_text(opener: Opener, name: str) -> Iterator[TextIO]:
-    """Open a large text file as a stream, and detect its encoding.
+def open_bytes(path: Path) -> Iterator[BinaryIO]:
+    """Open a file for reading, and decompress it if its suffix is one of `COMPRESSIONS`."""
+    compression = COMPRESSIONS.get(path.suffix.lower())
+    with path.open("rb") as file:
+        if compression is None:
+            yield file
+            return
+        from fsspec.compression import compr
 
-    `opener` opens it in binary mode. `name` is for the warning if the encoding is guessed.
-    """
+        if compression not in compr:
+            raise ConfigError(f"{path} cannot be unpacked", remedy="run `pip install zstandard`")
+        with compr[compression](file, mode="rb") as unpacked:
+            yield unpacked
+
+
+def read_bytes(path: Path, max_bytes: int | None = None) -> bytes:
+    """Return a file's content, decompressed. Raises `limits.OverLimit` beyond `max_bytes`."""
+    with open_bytes(path) as file:
+        if max_bytes is None:
+            return file.read()
+        data = file.read(max_bytes + 1)
+    limits.check_size(len(data), max_bytes)
+    return data
+
+
+def read(path: Path, max_bytes: int | None = None) -> str:
+    """Return the text in a file. Raises NotUtf8, or `limits.OverLimit` beyond `max_bytes`."""
+    return decode(read_bytes(path, max_bytes), path)
+
+
+def decode(data: bytes, name: object = "") -> str:
+    """Return the text in `data`, which are the content of the file `name`. Raises NotUtf8."""
+    with open_text(lambda: io.BytesIO(data), name) as text:
+        return text.read()
+
+
+@contextmanager
+def open_text(opener: Opener, name: object) -> Iterator[TextIO]:
+    """Open a file as a stream of text. `opener` opens it in binary mode. Raises NotUtf8."""
     with opener() as file:
-        encoding = _encoding_of_file(file)
-    if encoding.guessed:
-        warnings.warn(f"{name}: {describe_encoding(encoding)}", InputWarning, stacklevel=2)
-    with opener() as file:
-        yield io.TextIOWrapper(file, encoding.name, errors="replace")
+        if b"\0" in file.read(2):  # UTF-16 without a byte-order mark may be valid as UTF-8
+            raise _not_utf_8(name, 1)
+    try:
+        with opener() as file:
+            yield io.TextIOWrapper(file, "utf-8-sig")
+    except UnicodeDecodeError:
+        with opener() as file:
+            lines = enumerate(io.TextIOWrapper(file, "utf-8", "surrogateescape"), 1)
+            line = next((number for number, text in lines if UNDECODED.search(text)), 1)
+        raise _not_utf_8(name, line) from None
 
 
-def _encoding_of_file(file: BinaryIO) -> Encoding:
-    """Detect a file's encoding, reading until a block is not valid UTF-8."""
-    part = file.read(SAMPLE)
-    if len(part) < SAMPLE or _detect_utf_16(part) or any(map(part.startswith, MARKS)):
-        return encoding_of(part)
-    decoder = codecs.getincrementaldecoder("utf-8")()
-    while part:
-        try:
-            decoder.decode(part)
-        except UnicodeDecodeError:
-            return Encoding(_guess_code_page(part + file.read(SAMPLE)), guessed=True)
-        part = file.read(SAMPLE)
-    return Encoding("utf-8")
+def is_text(data: bytes) -> bool:
+    """Return whether a file is meant as text. UTF-16 is, so that it is refused and not skipped."""
+    return b"\0" not in data[:SAMPLE] or data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
 
 
-def decode(data: bytes, encoding: Encoding | None = None) -> str:
-    """Return the text in `data`, by default in the encoding that it seems to have.
-
-    Bytes that are invalid in this encoding become "\N{REPLACEMENT CHARACTER}".
-    """
-    name = (encoding or encoding_of(data)).name
-    return data.decode(name, errors="replace").replace("\r\n", "\n").replace("\r", "\n")
+def searchable(data: bytes) -> str:
+    """Return a text that has the ASCII words of a file in any encoding, to search for secrets."""
+    text = data.replace(b"\0", b"").decode("utf-8-sig", "ignore")
+    return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def normalise_text(text: str) -> str:
@@ -127,84 +135,6 @@ def find_name(typed: str, names: Collection[str], any_case: bool = False) -> str
 
     alike = [name for name in names if normalised_name(name) == normalised_name(typed)]
     return alike[0] if len(alike) == 1 else typed
-
-
-def encoding_of(data: bytes) -> Encoding:
-    """Return the encoding that `data` seems to have."""
-    for mark, name in MARKS.items():
-        if data.startswith(mark):
-            return Encoding(name)
-    unmarked = _detect_utf_16(data)
-    if unmarked:
-        return Encoding(unmarked)
-    try:
-        data.decode()
-    except UnicodeDecodeError:
-        return Encoding(_guess_code_page(data), guessed=True)
-    return Encoding("utf-8")
-
-
-def is_text(data: bytes) -> bool:
-    """Guess whether `data` is text: it has no null bytes, or looks like UTF-16 or UTF-32."""
-    sample = data[:SAMPLE]
-    wide = any(sample.startswith(mark) for mark, name in MARKS.items() if name != "utf-8-sig")
-    return b"\0" not in sample or wide or bool(_detect_utf_16(data))
-
-
-def common_encoding(texts: Sequence[bytes]) -> Encoding | None:
-    """Guess one code page for all `texts` whose encoding is unclear; None if there are none.
-
-    Texts of one folder are usually saved by one program, and a guess needs more than a few words.
-    """
-    unclear = [text for text in texts if encoding_of(text).guessed]
-    if not unclear:
-        return None
-    return Encoding(_guess_code_page(b"\n".join(unclear)), guessed=True)
-
-
-def describe_encoding(encoding: Encoding) -> str:
-    """Return the warning that a text's encoding was guessed."""
-    return (
-        f"this text is not in UTF-8, and was read as {encoding.name}. If letters are wrong, save "
-        "it as UTF-8"
-    )
-
-
-def _detect_utf_16(data: bytes) -> str:
-    """Detect UTF-16 without a byte-order mark by its zero bytes; return the codec's name or ""."""
-    sample = data[:SAMPLE]
-    pairs = len(sample) // 2
-    if not pairs or len(data) % 2:
-        return ""
-    for name, zeros, others in (("utf-16-le", 1, 0), ("utf-16-be", 0, 1)):
-        high = sample[zeros::2].count(0)
-        low = sample[others::2].count(0)
-        if high > 0.4 * pairs and not low:
-            return name
-    return ""
-
-
-def _guess_code_page(data: bytes) -> str:
-    """Guess the code page of `data`, which are not valid UTF-8.
-
-    A few damaged bytes in UTF-8 stay what they are. Otherwise only words with letters that are not
-    ASCII are looked at. If most of their letters are ASCII, the text is taken for Western European,
-    by far the most common: accents are too little evidence for a better guess. Statistics tell the
-    other scripts apart.
-    """
-    import charset_normalizer  # late, because nearly all texts are UTF-8
-
-    sample = data[:SAMPLE]
-    text = sample.decode(errors="replace")
-    damaged = text.count("\N{REPLACEMENT CHARACTER}")
-    if sum(letter > "\x7f" for letter in text) > 2 * damaged:
-        return "utf-8"
-    words = FOREIGN_WORD.findall(sample)
-    foreign = sum(byte >= 0x80 for word in words for byte in word)
-    if foreign < 0.6 * sum(map(len, words)):
-        return WESTERN
-    best = charset_normalizer.from_bytes(sample, cp_isolation=OTHER_SCRIPTS).best()
-    return best.encoding if best else WESTERN
 
 
 def make_printable(text: str) -> str:

@@ -101,7 +101,7 @@ def parse_cells(data: bytes, name: str) -> list[Cell]:
     """Return the cells that run, from the content of the notebook `name`. Raises ConfigError."""
     try:
         # unlike msgspec, json accepts what Python has written into outputs, such as NaN
-        notebook = msgspec.convert(json.loads(text_files.decode(data)), _StoredNotebook)
+        notebook = msgspec.convert(json.loads(text_files.decode(data, name)), _StoredNotebook)
     except json.JSONDecodeError as error:
         message = f"{name} is not a notebook, because line {error.lineno} is not valid JSON"
         raise ConfigError(message, remedy=f"download or restore it, or {SAVE_AGAIN}") from None
@@ -216,4 +216,4 @@ def readable_text(data: bytes, name: str) -> str:
         with suppress(ConfigError):
             cells = parse_cells(data, name)
             return "\n".join(f"# cell {each.number}\n{each.source}\n" for each in cells)
-    return text_files.decode(data)
+    return data.decode("utf-8-sig", "backslashreplace")

@@ -9,6 +9,7 @@ is read once, also if the run is interrupted and resumed. Every `HELD`-th docume
 
 from __future__ import annotations
 
+import codecs
 import hashlib
 import math
 import sysconfig
@@ -142,32 +143,22 @@ def _documents(root: Path) -> list[tuple[str, bytes]]:
 def _read_documents(root: Path) -> Iterator[tuple[str, bytes]]:
     """Yield the names and contents of all text files that are not hidden, long ones in pieces.
 
-    Text in another encoding is converted to UTF-8. Warns of files that are not text.
+    Warns of files that are not text. Raises NotUtf8 for text in another encoding.
     """
     others = Counter[str]()
-    guessed = list[str]()
     for path in _text_paths(root):
         name = path.relative_to(root).as_posix()
         text = path.read_bytes()
         if not text_files.is_text(text):
             others[path.suffix or path.name] += 1
             continue
-        encoding = text_files.encoding_of(text)
-        if encoding.guessed:
-            guessed.append(f"{name} ({encoding.name})")
-        if encoding.name != "utf-8":
-            text = text_files.decode(text, encoding).encode()
+        text_files.decode(text, path)
+        text = text.removeprefix(codecs.BOM_UTF8)
         for start in range(0, len(text), PIECE):
             yield f"{name}:{start}", text[start : start + PIECE]
     if others:
         kinds = ", ".join(f"{count} {kind}" for kind, count in others.most_common(5))
         message = f"{root}: ignored {others.total()} files that are not text: {kinds}"
-        warnings.warn(message, InputWarning, stacklevel=2)
-    if guessed:
-        message = (
-            f"{root}: {len(guessed)} texts are not in UTF-8, and their encoding was guessed: "
-            f"{', '.join(guessed[:3])}. If it is wrong, save them as UTF-8"
-        )
         warnings.warn(message, InputWarning, stacklevel=2)
 
 

@@ -102,7 +102,7 @@ def test_shards_tell_the_part() -> None:
         ("a/metadata.jsonl", '{"file_name": "1.jpg", "objects": {}}', ""),
     ],
 )
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_captions(name: str, content: str, caption: str, encoding: str) -> None:
     found = annotate_images(["a/1.jpg", name], {name: content.encode(encoding)})
     assert [each.text for each in found.images] == [caption]

@@ -19,6 +19,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.errors import InputWarning, TaskError
+from decent.files.text_files import NotUtf8
 from decent.tasks.finetune import rows
 from decent.tasks.finetune.samples import read_samples
 
@@ -148,8 +149,8 @@ def test_each_form_of_json_is_read_under_each_name(tmp_path: Path, suffix: str, 
 
 def test_another_encoding_is_noticed_late_in_a_file(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("text\n" + "plain words\n" * 20_000 + "Grüße\n", "cp1252")
-    with pytest.warns(InputWarning, match="cp1252"):
-        assert "Grüße" in {sample.text for sample in read_samples(tmp_path, 1.0)}
+    with pytest.raises(NotUtf8, match=r"a\.csv: line 20002 "):
+        read_samples(tmp_path, 1.0)
 
 
 @pytest.mark.long(unless=["txt"])

@@ -78,8 +78,8 @@ def test_an_instruction_may_have_an_input_and_a_system_message() -> None:
         ("a.tsv", "text\tid\nGrüße\t1\ntwo\t2\n"),
     ],
 )
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_tables_are_read_in_any_encoding(
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_tables_are_read_with_or_without_a_mark(
     tmp_path: Path, name: str, content: str, encoding: str
 ) -> None:
     (tmp_path / name).write_bytes(content.encode(encoding))

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from decent import config
-from decent.errors import InputWarning, TaskError
+from decent.errors import InputError, InputWarning, TaskError
 from decent.learning import Trainer
 from decent.tasks.gpt import GPT, rotate_by_position
 from decent.tasks.text import Text, _documents
@@ -107,15 +107,14 @@ def test_it_learns_something_of_python() -> None:
     assert task.evaluate(model)["bits"] < 5
 
 
-def test_texts_are_read_in_any_encoding_and_folder(tmp_path: Path) -> None:
+def test_other_files_are_ignored_and_other_encodings_refused(tmp_path: Path) -> None:
     text = "Schöne Grüße aus Zürich.\n" * 9
-    for folder, encoding in (("test", "utf-8"), ("windows", "utf-16"), ("old", "cp1252")):
-        (tmp_path / folder).mkdir()
-        (tmp_path / folder / "a.txt").write_bytes(text.encode(encoding))
+    (tmp_path / "test").mkdir()
+    (tmp_path / "test/a.txt").write_bytes(text.encode("utf-8-sig"))
     (tmp_path / "photo.jpg").write_bytes(bytes(range(256)) * 9)
-    with pytest.warns(InputWarning) as warnings:
-        found = dict(_documents(tmp_path))
-    assert found == {f"{name}/a.txt:0": text.encode() for name in ("test", "windows", "old")}
-    assert sorted(
-        "photo" in str(each.message) or ".jpg" in str(each.message) for each in warnings
-    ) == [False, True]
+    with pytest.warns(InputWarning, match="1 .jpg"):
+        assert dict(_documents(tmp_path)) == {"test/a.txt:0": text.encode()}
+    for encoding in ("utf-16", "cp1252"):
+        (tmp_path / "test/b.txt").write_bytes(text.encode(encoding))
+        with pytest.raises(InputError, match=r"b\.txt: line 1 is not UTF-8"):
+            _documents(tmp_path / "test")

@@ -32,7 +32,7 @@ CELLS = st.tuples(
 @given(
     st.lists(CELLS, max_size=6),
     st.sampled_from(["lists", "strings", "format 3"]),
-    st.sampled_from(["utf-8", "utf-8-sig", "utf-16"]),
+    st.sampled_from(["utf-8", "utf-8-sig"]),
 )
 def test_the_code_is_what_jupyter_reads(cells: list, form: str, encoding: str) -> None:
     made = make_notebook([kind(source) for kind, source in cells])

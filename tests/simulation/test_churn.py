@@ -51,7 +51,7 @@ def test_a_simulation_follows_its_trace(tmp_path: Path, averaging: str) -> None:
 @given(
     st.lists(st.sampled_from("abcdef"), max_size=30),
     st.sampled_from(",;\t "),
-    st.sampled_from(["utf-8", "utf-8-sig", "utf-16"]),
+    st.sampled_from(["utf-8", "utf-8-sig"]),
     st.booleans(),
 )
 def test_each_machine_of_a_trace_has_a_number_of_its_own(

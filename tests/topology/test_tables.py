@@ -50,7 +50,7 @@ NAMED: dict[str, Writer] = {
     "matrix-no-index.csv": lambda g, p: frame(g).to_csv(p, index=False),
     "matrix-no-header.csv": lambda g, p: frame(g).to_csv(p, header=False),
     "matrix-german.csv": lambda g, p: frame(g).to_csv(p, **GERMAN),
-    "matrix-utf-16.txt": lambda g, p: frame(g).to_csv(p, sep="\t", encoding="utf-16"),
+    "matrix-tabs.txt": lambda g, p: frame(g).to_csv(p, sep="\t"),
     "blanks.csv": lambda g, p: blanks(g).to_csv(p, index_label="worker"),
     "upper.csv": lambda g, p: blanks(g, np.triu).to_csv(p),
     "lower.tsv": lambda g, p: blanks(g, np.tril).to_csv(p, sep="\t"),
@@ -101,7 +101,7 @@ def read(folder: Path, text: str, name: str = "graph.csv") -> Topology:
     return load(folder / name)
 
 
-@pytest.mark.long(unless=["weighted.txt", "matrix-utf-16.txt", "savetxt.csv", "bare-upper.csv"])
+@pytest.mark.long(unless=["weighted.txt", "matrix-tabs.txt", "savetxt.csv", "bare-upper.csv"])
 @pytest.mark.parametrize("name", NAMED | UNNAMED)
 def test_files_of_other_programs_give_the_graph_of_networkx(tmp_path: Path, name: str) -> None:
     path = tmp_path / name

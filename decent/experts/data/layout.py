@@ -226,21 +226,16 @@ class _CaptionsAndLabels:
         self._labels: dict[str, str] = {}
         self._rows: dict[str, dict[str, Any]] = {}  # by the image's path
         self.used: set[str] = set()
-        guess = text_files.common_encoding([*texts.values()])
-        if guess:
-            found.remarks.append(f"captions: {text_files.describe_encoding(guess)}")
         for path in sorted(texts, key=lambda path: (_suffix(path) != CAPTIONS[0], path)):
-            encoding = text_files.encoding_of(texts[path])
-            if encoding.guessed:
-                encoding = guess or encoding
-            text = text_files.normalise_text(text_files.decode(texts[path], encoding))
-            if posixpath.basename(path) in metadata.FILES:
+            is_table = posixpath.basename(path) in metadata.FILES
+            if not is_table and _stem(path) not in stems:
+                continue
+            text = text_files.normalise_text(text_files.decode(texts[path], path))
+            if is_table:
                 notes = Notes()
                 self._rows |= metadata.read(path, text, notes)
                 if notes.counts:
                     found.remarks.append(f"{path} has {notes.describe()}")
-            elif _stem(path) not in stems:
-                continue
             elif _suffix(path) == LABEL:
                 self._labels[_stem(path)] = text.strip()
             else:

@@ -2,20 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator
 
-from decent.files import text_files
 from decent.inputs.tables.notes import Notes
 
 BYTE_ORDER_MARK = "\ufeff"
-BINARY = re.compile(rb"[\x01-\x08]")
-"""bytes that nearly every binary file has, and no table"""
-
-
-def is_table_text(sample: bytes) -> bool:
-    """Guess whether the first bytes of a table are text, allowing for stray null bytes."""
-    return text_files.is_text(sample) or (any(sample) and not BINARY.search(sample))
 
 
 def numbered_lines(lines: Iterable[str], notes: Notes) -> Iterator[tuple[int, str]]:

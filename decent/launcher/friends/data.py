@@ -151,8 +151,8 @@ class OutgoingFiles:
         status = source.stat()
         with source.open("rb") as file:  # so a file that cannot be read is an error at once
             content = file.read() if status.st_size <= CHECKED_BYTES else b""
-        if content and (b"\0" not in content or content[:2] in (b"\xff\xfe", b"\xfe\xff")):
-            text = text_files.decode(content) if b"\0" in content else content.decode("latin-1")
+        if content and text_files.is_text(content):
+            text = text_files.searchable(content)
             if source.name.endswith(CHECKED_BY_NAMES):
                 check_no_secret(source, text, credentials.find_secrets(text))
             else:

@@ -182,7 +182,7 @@ def _check_source_has_no_secret(file: Path, data: bytes) -> None:
             )
             check_no_secret(place, cell.source, secrets)
     else:
-        text = text_files.decode(data)
+        text = text_files.searchable(data)
         check_no_secret(file, text, credentials.find_secrets(text, is_code=file.suffix == ".py"))
 
 
@@ -219,8 +219,9 @@ def _looks_like_config_file(file: Path) -> bool:
     """Return whether a JSON file looks like a configuration: a small object without long lists."""
     if file.stat().st_size >= 20_000:
         return False
+    text = text_files.searchable(file.read_bytes())
     try:
-        values = msgspec.json.decode(text_files.read(file), type=dict[str, Any]).values()
+        values = msgspec.json.decode(text, type=dict[str, Any]).values()
     except msgspec.DecodeError:
         return False
     return not any(isinstance(each, list) and len(str(each)) > 500 for each in values)

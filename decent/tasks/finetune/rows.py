@@ -6,7 +6,7 @@
 other text        rows whose only column is `text`
 
 Files may be compressed. They are read bit by bit, so they may be larger than the memory. JSON and
-CSV are not read by datasets, which needs UTF-8 and refuses a whole file for one odd row.
+CSV are not read by datasets, which refuses a whole file for one odd row.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from io import StringIO
 from itertools import chain
-from pathlib import Path, PurePosixPath
+from pathlib import Path, PurePath
 from typing import Any, TextIO
 
 import fsspec
@@ -30,7 +30,6 @@ from decent.files import text_files
 from decent.files.text_files import Opener
 from decent.inputs.tables.delimited import TOO_LONG, Table
 from decent.inputs.tables.json_lines import NOT_JSON, read_json_lines
-from decent.inputs.tables.lines import is_table_text
 from decent.inputs.tables.notes import BadLine, Notes
 
 Row = dict[str, Any]
@@ -42,7 +41,6 @@ CHUNK = 1 << 20
 """characters that are read at once"""
 CONTINUES = "decent.continues"
 """a column of rows that are only a part of a long text"""
-COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "xz", ".zst": "zstd", ".zstd": "zstd"}
 ONE_VALUE = re.compile(r"\[\s*\{(?!.*\]\s*\n\s*\S)|[\[{][ \t]*\n")
 """the start of a list of rows, or of a value on several lines"""
 TABLES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet", ".arrow")
@@ -152,31 +150,27 @@ class RowReader:
             yield from self._read_splits(_import_datasets(path.name).Dataset.from_file(str(path)))
         elif suffix == ".zip":
             archive = fsspec.filesystem("zip", fo=str(path), skip_instance_cache=True)
-            for name in sorted(archive.find("")):
-                if not any(part.startswith((".", "__MACOSX")) for part in name.split("/")):
-                    self._begin_file(name)
-                    yield from self._read_file(PurePosixPath(name), partial(archive.open, name))
+            for member in sorted(archive.find("")):
+                if not any(part.startswith((".", "__MACOSX")) for part in member.split("/")):
+                    self._begin_file(member)
+                    opener = partial(archive.open, member)
+                    yield from self._read_file(PurePath(member), opener, f"{path}, {member}")
             archive.close()
-        elif suffix in COMPRESSIONS:
-            if COMPRESSIONS[suffix] not in fsspec.available_compressions():
-                raise TaskError(f"{path} cannot be unpacked", remedy="run `pip install zstandard`")
-            opener = partial(_open_compressed, path, COMPRESSIONS[suffix])
-            yield from self._read_file(PurePosixPath(path.stem), opener)
         else:
-            yield from self._read_file(PurePosixPath(path.name), lambda: path.open("rb"))
+            name = text_files.uncompressed_name(path)
+            yield from self._read_file(name, partial(text_files.open_bytes, path), path)
 
-    def _read_file(self, name: PurePosixPath, opener: Opener) -> Iterator[Row]:
+    def _read_file(self, name: PurePath, opener: Opener, shown: object) -> Iterator[Row]:
         suffix = name.suffix.lower()
         with opener() as file:
             if suffix == ".parquet":
                 parquet = import_extra("pyarrow.parquet", name.name, "datasets")
                 yield from self._read_arrow_batches(parquet.ParquetFile(file).iter_batches(1000))
                 return
-            is_text = is_table_text if suffix in TABLES else text_files.is_text
-            if not is_text(file.read(text_files.SAMPLE)):
+            if suffix not in TABLES and not text_files.is_text(file.read(text_files.SAMPLE)):
                 self.skipped.counts[f"files that are not text ({name.suffix or name.name})"] += 1
                 return
-        with text_files.open_text(opener, str(name)) as text:
+        with text_files.open_text(opener, shown) as text:
             if suffix in (".jsonl", ".ndjson"):
                 yield from self._read_lines_of_json(text)
             elif suffix == ".json":
@@ -324,10 +318,6 @@ def _rows_in_json(content: Any) -> list[Any]:
     lists = [each for each in content.values() if isinstance(each, list)]
     is_table = len(lists) == 1 and all(isinstance(each, dict) for each in lists[0])
     return lists[0] if is_table else [content]
-
-
-def _open_compressed(path: Path, compression: str) -> Any:
-    return fsspec.core.OpenFile(fsspec.filesystem("file"), str(path), compression=compression)
 
 
 def _import_datasets(name: str) -> Any:

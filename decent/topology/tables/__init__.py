@@ -48,7 +48,7 @@ TOP = 1000
 def read(path: Path) -> networkx.Graph:
     """Return the graph in a file with one of `SUFFIXES`, and warn of what is ignored in it."""
     is_binary = path.suffix.lower() in (".npy", ".npz")
-    text = "" if is_binary else text_files.read(path)
+    text = "" if is_binary else text_files.decode(path.read_bytes())
     graph = _read_graph(path, text)
     if not graph.edges:
         raise TopologyError("the file has no edge between two workers", remedy=cells.FORMS)
