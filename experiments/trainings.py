@@ -11,7 +11,7 @@ import torch
 import virtual_workers
 from problems import WARM_UP, Batch, Problem, problem_of
 from torch import Tensor, nn
-from torch.nn.functional import avg_pool2d, cross_entropy, mse_loss
+from torch.nn.functional import avg_pool2d, cross_entropy
 
 from decent.learning.shards import divide_by_class
 from decent.model.vector import bind_to_vector, to_vector
@@ -48,8 +48,6 @@ class Cell:
 @cache
 def small_problem(name: str) -> Problem:
     """Return the problem with this name."""
-    if name == "fine-tuning":
-        return problem_of(name)
     if name == "text, two layers":
         return problem_of("text")
     if name == "text":
@@ -58,9 +56,6 @@ def small_problem(name: str) -> Problem:
         return Problem(lambda: GPT(BYTES, 24, 1, 2), text.optimizer, text.loss, train, test, 8)
     images = problem_of("images")
     train, test = ((avg_pool2d(x, 2).flatten(1), y) for x, y in (images.train, images.test))
-    if name == "denoising":
-        train, test = _with_noise(train[0]), _with_noise(test[0])
-        return Problem(lambda: _mlp(50, 49), _adam, _velocity_loss, train, test, 16)
     return Problem(lambda: _mlp(49, 10), images.optimizer, _class_loss, train, test, 16)
 
 
@@ -69,24 +64,8 @@ def _mlp(inputs: int, outputs: int) -> nn.Module:
     return nn.Sequential(*hidden, nn.Linear(64, outputs))
 
 
-def _adam(model: nn.Module, lr: float) -> torch.optim.Optimizer:
-    return torch.optim.Adam(model.parameters(), lr, fused=True)
-
-
 def _class_loss(model: nn.Module, batch: Batch) -> Tensor:
     return cross_entropy(model(batch[0]), batch[1])
-
-
-def _velocity_loss(model: nn.Module, batch: Batch) -> Tensor:
-    return mse_loss(model(batch[0]), batch[1])
-
-
-def _with_noise(pixels: Tensor) -> Batch:
-    """Return the inputs and targets of flow matching."""
-    generator = torch.Generator().manual_seed(len(pixels))
-    noise = torch.randn(pixels.shape, generator=generator)
-    time = torch.rand(len(pixels), 1, generator=generator)
-    return torch.cat([pixels.lerp(noise, time), time], 1), noise - pixels
 
 
 class Learner:
