@@ -260,9 +260,9 @@ class Communicator:
             case commands.Meet():
                 self._note_new_steps()
                 worker.meet(self.now())
-            case commands.Flush(within_s, overtime_s):
+            case commands.Flush(within_s):
                 self._note_new_steps()
-                self._continuous_averaging.sender.flush(within_s, overtime_s)
+                self._continuous_averaging.sender.flush(within_s)
             case commands.DropUnsent():
                 self._continuous_averaging.drop_unsent_changes()
             case commands.AskForCommonModel():

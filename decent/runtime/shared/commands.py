@@ -112,8 +112,6 @@ class Flush(_Command, tag="flush"):
     """Send the peers what they lack of the steps so far."""
 
     within_s: float
-    overtime_s: float = 0.0
-    """only in recordings up to format 8"""
 
 
 class DropUnsent(_Command, tag="drop"):

@@ -83,7 +83,6 @@ class FlushRequest:
 
     step: int
     end_s: float
-    overtime_s: float
     rounds: float = FLUSH_ROUNDS
 
 
@@ -152,9 +151,9 @@ class Sender:
         self._round = None
         self._difference = None
 
-    def flush(self, within_s: float, overtime_s: float = 0.0) -> None:
-        """Start to send all unsent changes, for at most these times or until the next step."""
-        self._flush = FlushRequest(self._progress.step, self._context.now_s + within_s, overtime_s)
+    def flush(self, within_s: float) -> None:
+        """Start to send all unsent changes, for at most this time or until the next step."""
+        self._flush = FlushRequest(self._progress.step, self._context.now_s + within_s)
         if self._replica.screen.holds:
             self._context.deferred.run("judge", self.recheck_held_changes, self._context.now_s)
 
@@ -636,15 +635,15 @@ class Sender:
             self._planned_steps = min(self._planned_steps, max(1, int(plan.seconds / step_s)))
             self.next_step = round.steps + self._planned_steps
 
-    def _is_late(self, deadline_s: float, overtime_s: float = 0.0) -> bool:
-        if self._context.stats.unsent_share > MUCH_UNSENT:
+    def _is_late(self, deadline_s: float) -> bool:
+        if self.ending and self._context.stats.unsent_share > MUCH_UNSENT:
             # A peer that reads the model takes the link from the updates.
-            deadline_s = max(deadline_s, self._replica.read_s if self.ending else 0.0) + overtime_s
+            deadline_s = max(deadline_s, self._replica.read_s)
         return max(self._context.now_s, self._outbox.free_s) >= deadline_s
 
     def _count_flush_round(self, flush: FlushRequest, round: SendRound, is_all_sent: bool) -> None:
         flush.rounds -= round.bits or round.share / sparse.density_for_bits(MOST_BITS)
-        if is_all_sent or self._is_late(flush.end_s, flush.overtime_s) or flush.rounds <= 0:
+        if is_all_sent or self._is_late(flush.end_s) or flush.rounds <= 0:
             self.flushed = flush.step
             self._flush = None
 
