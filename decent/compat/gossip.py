@@ -8,12 +8,15 @@ The accounts of the ledger are not carried over from format 1: they are sums ove
 than today's. A resumed worker begins a new ledger, and `answered` tells them what it has mixed
 already.
 
-Since format 4, means have the reports of their worker and the verdict on them.
+Since format 4, means have the reports of their worker and the verdict on them. Later formats have
+added further keys. Since format 9, gossip divides a model with wide matrices into other pieces.
 """
 
 from __future__ import annotations
 
+import math
 import zlib
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +54,70 @@ def _resolve_array_references(value: Any, arrays: Tree) -> Any:
     if ARRAY in value:
         return arrays[value[ARRAY]]
     return {key: _resolve_array_references(each, arrays) for key, each in value.items()}
+
+
+def from_8(tree: Tree) -> Tree:
+    """Upgrade from format 8: add the forks of the common model, and the latest requested mean."""
+    if _has_continuous_means(tree):
+        workers = len(tree["peers"]) + 1
+        return _with_defaults(tree, "means", {"forks": [0] * workers, "catches up": False})
+    if "means" in tree:
+        return _with_defaults(tree, "means", {"called_at_request": tree["means"]["_called"]})
+    return tree
+
+
+def from_7(tree: Tree) -> Tree:
+    """Upgrade from format 7: add the values for a user's schedule, and the edges' generations."""
+    if "edges" in tree["exchanges"]:
+        tree = _with_defaults(tree, "exchanges", {"generations": {}})
+    if "progress" in tree:
+        tree = _with_defaults(tree, "progress", {"values": {}})
+    return tree
+
+
+def from_5(tree: Tree) -> Tree:
+    """Upgrade from format 5: continuous means had no dense code, and held no updates."""
+    if not _has_continuous_means(tree):
+        return tree
+    return _with_defaults(tree, "means", {"dense pieces": False, "held": []})
+
+
+def from_4(tree: Tree) -> Tree:
+    """Upgrade from format 4: continuous means had no drift correction, and no collectors."""
+    if not _has_continuous_means(tree):
+        return tree
+    return _with_defaults(tree, "means", {"drifts": False, "aside": [], "proposed": [], "sums": []})
+
+
+def _has_continuous_means(tree: Tree) -> bool:
+    return "common" in tree.get("means", {})
+
+
+def _with_defaults(tree: Tree, part: str, defaults: Tree) -> Tree:
+    """Return `tree` with `defaults` for the keys that this `part` lacks."""
+    return {**tree, part: defaults | tree[part]}
+
+
+def edge_in_pieces(edge: Tree, spans: Sequence[slice]) -> Tree:
+    """Return the stored state of a gossip `edge`, with its vector z divided into these `spans`.
+
+    This is no part of `from_8`, because the pieces follow from the model's shapes, which a
+    checkpoint lacks. Open exchanges are dropped if the pieces differ; the ends then repair z.
+    """
+    import numpy as np
+
+    sizes = [values.size for values in edge["z"]]
+    if sizes == [span.stop - span.start for span in spans]:
+        return edge
+    z = np.concatenate(edge["z"])
+    # A piece has a distance while its z approaches the models, and must not be mixed until then.
+    is_unsettled = np.repeat([distance is not None for *_, distance, _ in edge["pieces"]], sizes)
+    distances = [math.inf if is_unsettled[span].any() else None for span in spans]
+    return {
+        **edge,
+        "z": [z[span].copy() for span in spans],
+        "pieces": [[0, None, None, distance, 0.0] for distance in distances],
+    }
 
 
 def from_3(tree: Tree) -> Tree:

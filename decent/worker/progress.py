@@ -211,7 +211,7 @@ class ProgressTracker:
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue from a checkpoint."""
         self.since = state["since"]
-        self.values = dict(state.get("values", {}))
+        self.values = dict(state["values"])
 
 
 def _plans_as_much_training(plan: m.Training, other: m.Training) -> bool:

@@ -83,6 +83,24 @@ def test_open_exchanges_are_completed(unpacked: Path, codec: str) -> None:
     assert report.one_sided
 
 
+@pytest.mark.parametrize("part", ["exchanges", "means", "progress"])
+def test_upgraded_checkpoints_have_the_keys_of_the_latest_release(
+    unpacked: Path, part: str
+) -> None:
+    """Workers restore them without defaults. A part has one set of keys for each method."""
+
+    def keys_in(release: str) -> set[frozenset[str]]:
+        files = (unpacked / release).rglob("*.gossip.*")
+        states = [checkpoint_files.read(file) for file in files if file.suffix != digests.SUFFIX]
+        assert states
+        return {frozenset(state[part]) for state in states if part in state}
+
+    *earlier, latest = RELEASES
+    expected = keys_in(latest)
+    for release in earlier:
+        assert keys_in(release) <= expected, release
+
+
 # numbers
 
 READ_BY_THE_COMMAND = ["run.json", "gossip.npz", "checkpoint.safetensors"]

@@ -294,6 +294,28 @@ def test_a_checkpoint_with_other_pieces_keeps_its_z() -> None:
     assert np.array_equal(np.concatenate(model.z.pieces), np.concatenate(state["z"]))
 
 
+@pytest.mark.parametrize("unsettled", [(), (0,), (-1,), (0, 1, -1)], ids=str)
+def test_an_edge_with_other_pieces_mixes_only_where_z_had_settled(
+    unsettled: tuple[int, ...],
+) -> None:
+    """Elsewhere z lacks whole parameters, and their error in one bit would scatter the models."""
+    earlier = workers(2, 20, 0.2, shapes=(), limits=replace(LIMITS, chunk=512)).run(10)
+    stored = exchanges(earlier.workers[0]).edges[1].model
+    approaching = np.zeros(VALUES, bool)
+    for piece in unsettled:
+        stored.pieces[piece].distance = 1.0
+        stored.z.pieces[piece] = np.zeros_like(stored.z.pieces[piece])
+        approaching[stored.z.spans[piece]] = True
+    model = exchanges(workers(2, 20, 0.2, limits=LIMITS).workers[0]).edges[1].model
+    model.restore(stored.state())
+    assert 1 < len(model.pieces) < len(stored.pieces)
+    assert model.is_settled == (not unsettled)
+    for piece, span in enumerate(model.z.spans):
+        half = model.encode(piece, weight=1.0)
+        assert half is not None
+        assert half.terms.mixes == (not approaching[span].any())
+
+
 def test_a_merge_that_would_take_long_is_coarser(monkeypatch: pytest.MonkeyPatch) -> None:
     ends_s = []
     limits = replace(LIMITS, chunk=2048)

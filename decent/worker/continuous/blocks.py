@@ -159,5 +159,5 @@ class BlockSums:
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue from a checkpoint."""
-        for piece, offset, values in state.get("sums", []):
+        for piece, offset, values in state["sums"]:
             self.of_block[Block(piece, offset)] = BlockSum(values.copy(), -math.inf)

@@ -611,17 +611,17 @@ class ContinuousMeans:
         """Continue from a checkpoint, whose parameters are in the slots already."""
         replica = self.replica
         self._begins = False
-        replica.divide_model(state.get("dense pieces", False))
-        replica.breaks.forks = state.get("forks", replica.breaks.forks)
-        if state.get("catches up"):
+        replica.divide_model(state["dense pieces"])
+        replica.breaks.forks = state["forks"]
+        if state["catches up"]:
             self.recovery.begin_catching_up()
         replica.screen.usual = state["usual"]
         replica.step_size.ratio = state["ratio"]
-        replica.drift.is_wanted |= state.get("drifts", False)  # 0.5.0 began by itself
-        replica.aside = {piece: ErrorFeedback(*fields) for piece, *fields in state.get("aside", [])}
-        replica.proposed = {piece: (at, values) for piece, at, values in state.get("proposed", [])}
+        replica.drift.is_wanted |= state["drifts"]
+        replica.aside = {piece: ErrorFeedback(*fields) for piece, *fields in state["aside"]}
+        replica.proposed = {piece: (at, values) for piece, at, values in state["proposed"]}
         replica.sums.restore(state)
-        for content, payload, factor in state.get("held", []):
+        for content, payload, factor in state["held"]:
             entry = StoredUpdate(msgspec.convert(content, m.Content), payload)
             replica.held.parts.append(HeldPart(entry, replica.decode(*entry), factor))
         if state["history"] is not None:

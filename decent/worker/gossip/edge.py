@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 import msgspec
 import numpy as np
 
+from decent.compat.gossip import edge_in_pieces
 from decent.errors import ConfigError, ProtocolError
 from decent.worker.codecs import Codec
 from decent.worker.codes import dense, sparse
@@ -352,9 +353,10 @@ class EdgeModel:
     def restore(self, state: dict[str, Any]) -> None:
         """Continue from a checkpoint."""
         self.generation = state["generation"]
-        if [each.size for each in state["z"]] != [*map(self.z.size, range(len(self.pieces)))]:
-            self._restore_other_pieces(state["z"])
+        if not state["z"]:  # the edge had not begun
+            self.z.set_pieces([])
             return
+        state = edge_in_pieces(state, self.z.spans)
         self.z.set_pieces(list(state["z"]))
         for piece, (number, *stored, distance, distances) in enumerate(state["pieces"]):
             sent, previous = (
@@ -362,11 +364,6 @@ class EdgeModel:
                 for each in stored
             )
             self.pieces[piece] = Piece(number, sent, previous, distance, distances)
-
-    def _restore_other_pieces(self, stored: list[Array]) -> None:
-        """Take a z in the pieces of format 8. If exchanges were open, the ends repair it."""
-        z = np.concatenate(stored) if stored else None
-        self.z.set_pieces([] if z is None else [z[span].copy() for span in self.z.spans])
 
 
 def _in_thirds(values: Array, largest: Array) -> Changes:

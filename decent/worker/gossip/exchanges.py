@@ -592,7 +592,7 @@ class EdgeGossip:
         """Continue from a checkpoint, and send the halves of open exchanges again."""
         for number in self.edges.keys() - state["edges"].keys():
             self.drop_edge(number)
-        self._generations = dict(state.get("generations", {}))
+        self._generations = dict(state["generations"])
         for number, stored in state["edges"].items():
             edge = self.edges.get(number) or self._new_edge(self.peers[number])
             edge.model.restore(stored)

@@ -433,7 +433,7 @@ class PeriodicAveraging(AllReduceRounds):
         """Restore the averaging rounds from a checkpoint."""
         for name in STORED:
             setattr(self, name, state[name])
-        self._called_at_request = state.get("called_at_request", self._called)
+        self._called_at_request = state["called_at_request"]
         if self.changes is not None:
             self.changes.start_again(up_to_date=True)
             if state["changes"] is not None:
