@@ -20,9 +20,7 @@ Amount = Annotated[float, Meta(ge=0, le=LARGEST_REAL)]
 Fraction = Annotated[float, Meta(gt=0, le=1)]
 Spread = Annotated[float, Meta(ge=0, le=10)]
 """the standard deviation of a logarithm"""
-Rate = Annotated[
-    str, Meta(description="a rate in bits or bytes per second", examples=["20Mbit", "2.5MB"])
-]
+Rate = Annotated[str, Meta(description='a rate with its unit, such as "20Mbit" or "2.5MB"')]
 """see `parse_rate`"""
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import tomllib
+import warnings
 from datetime import date, time
 from pathlib import Path
 from typing import Any
@@ -11,22 +12,23 @@ from typing import Any
 import tomli_w
 
 from decent import compat
-from decent.errors import ConfigError
+from decent.errors import ConfigError, InputWarning
 from decent.files import limits, text_files
-from decent.inputs import toml_mistakes
 from decent.inputs.validation import Table, convert
 
-CURLY_QUOTES = "“”„‘’"
 MAX_BYTES = 16 * limits.MIB
-TEXT_OR_COMMENT = re.compile(
-    r'"{3}(?:[^"\\]|\\.|"(?!""))*+"{0,5}'
-    r"|'{3}(?:[^']|'(?!''))*+'{0,5}"
-    r'|"(?:[^"\\\n]|\\.)*+"?'
-    r"|'[^'\n]*+'?"
-    r"|#[^\n]*+",
-    re.DOTALL,
+KEY_PART = r"""[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+'"""
+DEEP_KEY = re.compile(rf"(?:\.[ \t]*+(?:{KEY_PART})[ \t]*+){{{limits.MAX_DEPTH}}}")
+ESCAPED_PATH = re.compile(
+    r'"(?:[A-Za-z]:|\.\.?)\\[btnfr][^":\n]*+"|"[\w-]++\\[btnfr][^"\s:.]*+\.\w++"'
 )
-DEEP_KEY = re.compile(rf"(?:\.[ \t]*+[\w-]++[ \t]*+){{{limits.MAX_DEPTH}}}")
+r"""a Windows path that is valid TOML with another meaning, such as "C:\temp" or "a\train.csv" """
+NAME_WITH_OPTIONS = re.compile(r"""(?ms)^(\w++) *+= *+["'].*?^\1\.\w""")
+"""such as `task = "ridge"` above `task.alpha = 1`"""
+HOW_TO_WRITE = (
+    "correct the TOML file: write `key = value`, with text in straight quotes, and a Windows path "
+    "in single quotes"
+)
 
 
 def load(path: Path, kind: type[Table], stored: str = "") -> Table:
@@ -58,21 +60,27 @@ def read(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path} is a folder", remedy=f"give a TOML file{example}")
     with ConfigError.about(path, remedy="check the path of the TOML file"), limits.naming(path):
         text = text_files.read(path, MAX_BYTES)
-    remedy = toml_mistakes.advice_for(path, text) or "correct this line of the TOML file"
-    if set(text) & set(CURLY_QUOTES):
-        remedy = "use straight quotes, \" or ', not curly ones"
-    elif "\N{NO-BREAK SPACE}" in text:
-        remedy = "replace the non-breaking spaces by ordinary ones"
-    with ConfigError.about(path, remedy=remedy), limits.naming(path):
-        data = loads(text)
-    toml_mistakes.warn_of_paths(path, text)
-    return data
+    try:
+        with limits.naming(path):
+            tables = loads(text)
+    except tomllib.TOMLDecodeError as error:
+        named = NAME_WITH_OPTIONS.search(text[:8192])  # its time grows with the square
+        remedy = f"write {named[1]}.name = …, because it has options" if named else HOW_TO_WRITE
+        raise ConfigError(f"{path}: {error}", remedy=remedy) from None
+    _warn_of_paths(path, text)
+    return tables
+
+
+def _warn_of_paths(source: object, text: str) -> None:
+    for path in ESCAPED_PATH.findall(re.sub(r"(?m)^[ \t]*+#.*", "", text)):
+        message = f"{source}: the backslashes in {path} are read as escapes, such as \\t for a tab"
+        warnings.warn(f"{message}. Put a Windows path in single quotes", InputWarning, 2)
 
 
 def loads(text: str) -> dict[str, Any]:
     """Parse TOML. Raises ValueError if it is invalid, which is OverLimit beyond the limits."""
     # The time and memory that tomllib needs for a dotted key grow with the square of its parts.
-    if DEEP_KEY.search(TEXT_OR_COMMENT.sub("x", text)):
+    if DEEP_KEY.search(text):
         raise limits.too_deep()
     tables: dict[str, Any] = limits.parse(tomllib.loads, text, tomllib.TOMLDecodeError)
     return tables
@@ -92,8 +100,7 @@ def apply_setting(data: dict[str, Any], setting: str) -> None:
             raise limits.too_deep()
         value = _parse_value(text)
         limits.check_value(value, depth=len(path) + 1)
-    if value != text:  # it was read as TOML
-        toml_mistakes.warn_of_paths("--set", setting)
+    _warn_of_paths("--set", text)
     table = data
     for part in path:
         inner = table.setdefault(part, {})

@@ -9,21 +9,16 @@ from __future__ import annotations
 
 import json
 import re
-from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, NamedTuple, TypeVar, Union, get_args, get_origin
+import reprlib
+from typing import Any, NamedTuple, TypeVar, get_args
 
 import msgspec
 
-from decent.errors import ConfigError, InputError, closest_match
+from decent.errors import ConfigError, InputError, closest_match, did_you_mean
 
 Table = TypeVar("Table", bound=msgspec.Struct)
-WORDS = {int: "a whole number", float: "a number", str: "text", bool: "true or false"}
-EXAMPLES = {int: 8, float: 0.5, str: "text", bool: True}
-BOUNDS = {">=": "of at least", "<=": "of at most", ">": "above", "<": "below"}
-UNITS = {"_s": "seconds", "_kib": "KiB", "_mbps": "Mbit/s"}
-"""the end of a key → the unit of its value"""
-NUMBER = re.compile(r"\s*[-+]?[\d.]+\s*([a-zA-Z%/]*)\s*")
-"""a number that was written as text, with or without a unit"""
+UNITS = {"s": ", in seconds", "kib": ", in KiB", "mbps": ", in Mbit/s"}
+"""by the last word of a key"""
 
 
 def convert(data: Any, kind: type[Table], error: type[InputError] = ConfigError) -> Table:
@@ -71,47 +66,11 @@ def _nest_extra_keys_in_options(
     return known | {"options": unknown | options}
 
 
-# types
-
-
 def _struct_fields(kind: Any) -> dict[str, msgspec.structs.FieldInfo]:
     """Return the fields of the struct in a type such as `Struct | None`; none without a struct."""
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         return {field.name: field for field in msgspec.structs.fields(kind)}
     return next(filter(None, map(_struct_fields, get_args(kind))), {})
-
-
-def _union_members(kind: Any) -> list[Any]:
-    """Return the members of a union type, without None and without `Annotated` constraints.
-
-    An `Annotated` type that has a description is kept whole.
-    """
-    if get_origin(kind) in (Union, UnionType):
-        return [each for part in get_args(kind) for each in _union_members(part)]
-    if get_origin(kind) is Annotated and not get_args(kind)[1].description:
-        return _union_members(get_args(kind)[0])
-    return [] if kind is NoneType else [kind]
-
-
-def _describe_type(kind: Any) -> str:
-    """Describe a type for an error message, such as 'a number or "own"'."""
-    words = []
-    for each in _union_members(kind):
-        if each in WORDS:
-            words.append(WORDS[each])
-        elif get_origin(each) is Annotated:
-            words.append(get_args(each)[1].description)
-        elif get_origin(each) is Literal:
-            choices = get_args(each)
-            words.append(json.dumps(choices[0]) if len(choices) == 1 else "a known value")
-        elif get_origin(each) in (list, tuple):
-            words.append("a list")
-        else:
-            words.append("a name or a table" if "options" in _struct_fields(each) else "a table")
-    return " or ".join(words)
-
-
-# errors
 
 
 class TableEntry(NamedTuple):
@@ -125,50 +84,37 @@ class TableEntry(NamedTuple):
 
 def _value_at(place: str, data: Any, kind: Any) -> TableEntry:
     """Return the value at `place`, which msgspec writes like ".worker[2].name"."""
-    found = TableEntry("", data, kind)
-    for name, index in re.findall(r"\.(\w+)|\[(\d+)\]", place):
+    key = ""
+    default = None
+    for name, index in re.findall(r"\.(\w+)|\[(\d+|\.{3})\]", place):
+        if index == "...":  # in a table with any keys, of which msgspec names none
+            return TableEntry(key, data, Any)
         if name:
-            field = _struct_fields(found.kind).get(name)
-            key = f"{found.key}.{name}".removeprefix(".")
-            value = found.value[name]
-            found = TableEntry(key, value, Any)
-            if field is not None:
-                found = TableEntry(key, value, field.type, field.default)
+            key = f"{key}.{name}".removeprefix(".")
+            data = data[name]
+            field = _struct_fields(kind).get(name)
+            kind, default = (field.type, field.default) if field else (Any, None)
         else:
-            items = get_args(found.kind) or (Any,)
-            found = TableEntry(f"{found.key}[{index}]", found.value[int(index)], items[0])
-    return found
+            key = f"{key}[{index}]"
+            data = data[int(index)]
+    return TableEntry(key, data, kind, default)
 
 
 def _explain_validation_error(
-    text: str, data: Any, kind: Any, error: type[InputError]
+    text: str, data: Any, root: Any, error: type[InputError]
 ) -> InputError:
-    """Return a validation error of msgspec as an `error` that says what to do."""
-    cause, _, place = text.partition(" - at `$")
-    found = _value_at(place, data, kind)
-    key = found.key
-    value = found.value
-    unknown = re.search(r"unknown field `(.*)`", cause)
-    if unknown:
-        key = f"{key}.{unknown[1]}".removeprefix(".")
-        remedy = _suggest_key(found, unknown[1], kind)
-        return error(f"unknown key {key}", remedy=remedy, key=key, value=value[unknown[1]])
-    missing = re.search(r"missing required field `(.*)`", cause)
-    if missing:
-        remedy = f"the keys here are {', '.join(_struct_fields(found.kind))}"
-        message = f"{key or 'the file'} has no {missing[1]}"
-        return error(message, remedy=remedy, key=key, value=value)
-    given = f"{key or 'the file'} = {shorten_value(value)}"
-    bound = re.fullmatch(r"Expected `\w+` ([<>]=?) (.*)", cause)
-    if bound and value == value:  # not NaN
-        size = "small" if ">" in bound[1] else "large"
-        remedy = f"write a number {BOUNDS[bound[1]]} {float(bound[2]):g}"
-        return error(f"{given} is too {size}", remedy=remedy, key=key, value=value)
-    is_in_free_table = "[...]" in place  # a table with any keys, of which msgspec names none
-    if not is_in_free_table and (bound or "enum value" in cause or ", got " in cause):
-        message = f"{given} is not {_describe_type(found.kind)}"
-        return error(message, remedy=_suggest_value(found), key=key, value=value)
-    remedy = f"correct it: {cause[:1].lower()}{cause[1:]}"
+    """Return msgspec's message as an `error` that names the key, and what is allowed there."""
+    reason, _, place = text.partition(" - at `$")
+    found = _value_at(place, data, root)
+    key, value, kind, _ = found
+    fields = _struct_fields(kind)
+    if fields and reason.startswith("Object contains unknown field"):
+        name = next(each for each in value if each not in fields)
+        key = f"{key}.{name}".removeprefix(".")
+        remedy = _suggest_key(found, name, root)
+        return error(f"unknown key {key}", remedy=remedy, key=key, value=value[name])
+    remedy = _suggest_value(reason, found)
+    given = f"{key} = {reprlib.repr(value)}" if key else "the file"
     return error(f"{given} is not valid", remedy=remedy, key=key, value=value)
 
 
@@ -205,50 +151,27 @@ def _dotted_keys(kind: Any, prefix: str = "") -> list[str]:
     return keys
 
 
-def _suggest_value(wrong: TableEntry) -> str:
-    """Return the remedy for a value of the wrong type."""
-    key = wrong.key
-    value = wrong.value
-    fields = _struct_fields(wrong.kind)
-    if fields:
+def _suggest_value(reason: str, wrong: TableEntry) -> str:
+    """Return msgspec's `reason` as a remedy, with what it leaves out about the field."""
+    key, value, kind, default = wrong
+    if fields := _struct_fields(kind):
+        if isinstance(value, dict):
+            return f"{reason}. The keys here are {', '.join(fields)}"
         return f"set a key of this table, such as {key}.{next(iter(fields))}"
-    kinds = _union_members(wrong.kind)
-    choices = [choice for each in kinds if get_origin(each) is Literal for choice in get_args(each)]
-    if isinstance(value, str):
-        near = closest_match(value, [each for each in choices if isinstance(each, str)])
-        if near is not None:
-            return f"did you mean {near}?"
-        number = NUMBER.fullmatch(value) if {int, float} & {*kinds} else None
-        if number and number[1]:
-            unit = next((f", in {unit}" for end, unit in UNITS.items() if key.endswith(end)), "")
-            return f"write only the number{unit}"
-        if number:
-            return "remove the quotes"
-    if len(choices) > 1:
-        listed = ", ".join(map(str, choices))
-        if {int, float} & {*kinds}:
-            return f"write a number, or one of {listed}"
-        return f"choose one of {listed}"
-    return f"write it like {key} = {json.dumps(_example_value(wrong))}"
+    parts = _parts_of_type(kind)
+    for each in parts:
+        if isinstance(each, msgspec.Meta) and each.description:
+            return f"write {each.description}"
+    choices = [str(each) for each in parts if isinstance(each, str | int)]
+    if choices and (reason.startswith("Invalid enum value") or ", got " in reason):
+        verb = "write a number, or" if int in parts or float in parts else "choose"
+        return did_you_mean(str(value), choices, f"{verb} one of {', '.join(choices)}")
+    reason += UNITS.get(key.rpartition("_")[2], "")
+    if isinstance(default, int | float | str):
+        return f"{reason}. The default is {key} = {json.dumps(default)}"
+    return reason
 
 
-def _example_value(wrong: TableEntry) -> Any:
-    """Return a valid example value for an error message, preferably the field's default."""
-    if isinstance(wrong.default, (int, float, str, tuple)):
-        return wrong.default
-    for each in _union_members(wrong.kind):
-        if get_origin(each) is Annotated:
-            return get_args(each)[1].examples[0]
-        if each in EXAMPLES:
-            return EXAMPLES[each]
-    return []
-
-
-def shorten_value(value: object) -> str:
-    """Return `value` as text for an error message, with only both ends of a very long number."""
-    text = repr(value)
-    if isinstance(value, str) or len(text) <= 40:
-        return text
-    if text.isdigit():
-        return f"{text[:8]}…{text[-4:]} ({len(text)} digits)"
-    return text[:200]
+def _parts_of_type(kind: Any) -> list[Any]:
+    """Return the plain types and literal values in a type such as `float | Literal["auto"]`."""
+    return [part for each in get_args(kind) for part in _parts_of_type(each)] or [kind]

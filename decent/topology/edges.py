@@ -6,6 +6,7 @@ pair is (i, j), two workers counted from 0; `Pairs` has the shape [edges, 2].
 
 from __future__ import annotations
 
+import reprlib
 from collections.abc import Iterable
 from itertools import chain
 
@@ -13,7 +14,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from decent.errors import TopologyError
-from decent.inputs.validation import shorten_value
 
 Edge = tuple[int, int]
 Pairs = NDArray[np.int64]
@@ -31,7 +31,7 @@ def check_size(n: int, edges: int = 0, graph: str = "the graph") -> None:
     """Raise TopologyError if `n` workers or this number of `edges` are too many for a topology."""
     if n > MAX_WORKERS:
         raise TopologyError(
-            f"{shorten_value(int(n))} workers are too many for a topology",
+            f"{reprlib.repr(int(n))} workers are too many for a topology",
             remedy=f"use at most {MAX_WORKERS:,}",
         )
     if edges > MAX_EDGES:

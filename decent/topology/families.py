@@ -16,6 +16,7 @@ from __future__ import annotations
 import hashlib
 import inspect
 import math
+import reprlib
 from collections.abc import Callable, Iterable, Mapping
 from itertools import combinations, count
 
@@ -24,7 +25,6 @@ from numpy.typing import NDArray
 
 from decent.errors import TopologyError, did_you_mean
 from decent.inputs.numbers import LARGEST_COUNT
-from decent.inputs.validation import shorten_value
 from decent.topology.edges import Edge, check_size, connected, unique_pairs
 from decent.topology.graph import Topology
 
@@ -110,7 +110,7 @@ def _checked_options(
             )
         if isinstance(value, int) and abs(value) > LARGEST_COUNT:
             raise TopologyError(
-                f"option {key} = {shorten_value(value)} of the {name} family is too large",
+                f"option {key} = {reprlib.repr(value)} of the {name} family is too large",
                 remedy=f"change {key}",
             )
     return {k: int(v) if float(v).is_integer() else v for k, v in options.items()}

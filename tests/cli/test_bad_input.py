@@ -27,7 +27,7 @@ BAD = {
     ),
     "impossible rate": (
         ["launch", "--set", "topology.rate=-1"],
-        ["topology.rate = -1", "at least 1e-12"],
+        ["topology.rate = -1", ">= 1e-12"],
     ),
     "disconnected": (
         ["simulate", "split.toml"],
@@ -57,7 +57,7 @@ BAD = {
         ["the workers of this run do not exchange", "models are merged"],
     ),
     "script to simulate": (["simulate", "no.py"], ["no.py", "decent launch"]),
-    "no workers": (["launch", "-n", "0"], ["workers = 0", "at least 1"]),
+    "no workers": (["launch", "-n", "0"], ["workers = 0", ">= 1"]),
     "not as many workers": (
         ["launch", "-n", "3", "--set", "topology.name=ring16"],
         ["workers = 3", "ring16", "Set workers = 16"],
@@ -75,7 +75,7 @@ BAD = {
     "odd hypercube": (["topology", "show", "hypercube", "-n", "6"], ["6", "4 or 8"]),
     "rate of a topology": (
         ["topology", "show", "ring", "--rate", "0"],
-        ["= 0.0", "at least 1e-12"],
+        ["= 0.0", ">= 1e-12"],
     ),
 }
 

@@ -157,7 +157,7 @@ REFUSED = {
     ),
     "less than one replica": (
         ["ridge", "--set", "simulation.replicas=0"],
-        ["simulation.replicas = 0", "at least 1"],
+        ["simulation.replicas = 0", ">= 1"],
     ),
     "no such device": (
         ["ridge", "--set", "simulation.device=gpu"],

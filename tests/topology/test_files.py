@@ -110,7 +110,7 @@ REFUSED = [
     ("x = ", "TOML"),
     ("familly = 'ring'", "did you mean family?"),
     (PAIR + "speed = 1", "edge[0].speed"),
-    ("[[edge]]\nrate = 1", "edge[0] has no between"),
+    ("[[edge]]\nrate = 1", "missing required field `between`"),
     ("workers = 'ten'", "workers = 'ten'"),
     ("edge = [1]", "edge[0] = 1"),
     ("[worker]\nname = 'x'", "worker = {'name': 'x'}"),

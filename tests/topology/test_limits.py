@@ -60,7 +60,7 @@ def test_each_family_counts_its_edges_before_it_creates_them(
     ("act", "words"),
     [
         (lambda: family("complete", 100_000), "4,999,950,000 edges, and the limit is 20,000,000"),
-        (lambda: family("ring", 10**400), r"\(401 digits\) workers are too many"),
+        (lambda: family("ring", 10**400), r"10+\.{3}0+ workers are too many"),
         (lambda: family("erdos_renyi", 300_000), "tests every pair"),
         (lambda: family("random_geometric", 10_000, radius=math.inf), "would have"),
         (lambda: family("random_regular", 8, degree=10**400), "degree = 1.* is too large"),

@@ -28,7 +28,7 @@ def test_a_complete_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("tables", "settings", "experts", "why"),
     [
-        ([], {}, 1, "the file has no expert"),
+        ([], {}, 1, "the file is not valid.* missing required field `expert`"),
         ([HERE | {"adress": "x"}], {}, 1, r"unknown key expert\[0\].adress"),
         ([HERE], {"deadline_s": 0}, 1, "deadline_s = 0"),
         ([HERE], {}, 2, "no expert with number 1"),
