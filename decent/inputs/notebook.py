@@ -11,13 +11,10 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import msgspec
-
 from decent.errors import ConfigError
 from decent.files import text_files
 
 SUFFIX = ".ipynb"
-FORMATS = (3, 4)
 SKIPPED = "skip-execution"
 MAY_FAIL = "raises-exception"
 """the tags of cells that `jupyter execute` follows"""
@@ -31,55 +28,6 @@ class Cell(NamedTuple):
     number: int
     source: str
     may_fail: bool = False
-
-
-class _CellMetadata(msgspec.Struct):
-    tags: list[str] = []
-
-
-class _StoredCell(msgspec.Struct):
-    cell_type: str
-    source: str | list[str] = ""
-    input: str | list[str] = ""
-    """the source in format 3"""
-    metadata: _CellMetadata = msgspec.field(default_factory=_CellMetadata)
-
-    @property
-    def text(self) -> str:
-        stored = self.source or self.input
-        if isinstance(stored, str):
-            return stored
-        lacks_line_ends = self.input and not stored[0].endswith("\n")  # as early versions wrote it
-        return ("\n" if lacks_line_ends else "").join(stored)
-
-
-class _Worksheet(msgspec.Struct):
-    cells: list[_StoredCell] = []
-
-
-class _Kernel(msgspec.Struct):
-    name: str | None = None
-    language: str | None = None
-
-
-class _Metadata(msgspec.Struct):
-    kernelspec: _Kernel | None = None
-    language_info: _Kernel | None = None
-    language: str | None = None
-
-
-class _StoredNotebook(msgspec.Struct):
-    nbformat: int
-    cells: list[_StoredCell] = []
-    worksheets: list[_Worksheet] = []
-    """has the cells in format 3"""
-    metadata: _Metadata = msgspec.field(default_factory=_Metadata)
-
-    @property
-    def language(self) -> str:
-        kernel = self.metadata.kernelspec or _Kernel()
-        info = self.metadata.language_info or _Kernel()
-        return kernel.language or info.name or self.metadata.language or "python"
 
 
 def is_notebook(file: str | Path) -> bool:
@@ -99,29 +47,32 @@ def read_cells(file: str | Path) -> list[Cell]:
 
 def parse_cells(data: bytes, name: str) -> list[Cell]:
     """Return the cells that run, from the content of the notebook `name`. Raises ConfigError."""
-    try:
-        # unlike msgspec, json accepts what Python has written into outputs, such as NaN
-        notebook = msgspec.convert(json.loads(text_files.decode(data, name)), _StoredNotebook)
-    except json.JSONDecodeError as error:
-        message = f"{name} is not a notebook, because line {error.lineno} is not valid JSON"
-        raise ConfigError(message, remedy=f"download or restore it, or {SAVE_AGAIN}") from None
-    except (ValueError, RecursionError) as error:
-        raise ConfigError(f"{name} is not a notebook ({error})", remedy=SAVE_AGAIN) from None
-    if notebook.nbformat not in FORMATS:
-        message = f"{name} has the notebook format {notebook.nbformat}, and decent reads 3 and 4"
-        raise ConfigError(message, remedy=SAVE_AGAIN)
-    if "python" not in notebook.language.lower():
+    import nbformat  # late, because scripts do not need it
+
+    with ConfigError.about(f"{name} is not a notebook", remedy=f"restore it, or {SAVE_AGAIN}"):
+        text = text_files.decode(data, name)
+        json.loads(text)  # its error names the line, and that of nbformat does not
+        # `nbformat.reads` would also validate the outputs, and log their faults
+        notebook = nbformat.convert(nbformat.reader.reads(text), 4)
+        _check_language(notebook.metadata, name)
+        code = [each for each in notebook.cells if each.cell_type == "code" and each.source.strip()]
+        tags = [each.metadata.get("tags", ()) for each in code]
+        return [
+            Cell(number, cell.source.replace("\r\n", "\n"), MAY_FAIL in own)
+            for number, (cell, own) in enumerate(zip(code, tags, strict=True), 1)
+            if SKIPPED not in own
+        ]
+
+
+def _check_language(metadata: dict[str, Any], name: str) -> None:
+    kernel = metadata.get("kernelspec") or {}
+    info = metadata.get("language_info") or {}
+    language = kernel.get("language") or info.get("name") or metadata.get("language") or "python"
+    if "python" not in language.lower():
         raise ConfigError(
-            f"{name} is a notebook in {notebook.language}, and decent runs only Python",
+            f"{name} is a notebook in {language}, and decent runs only Python",
             remedy="if its code is Python, choose a Python kernel in Jupyter, and save it",
         )
-    stored = [*notebook.cells, *(each for sheet in notebook.worksheets for each in sheet.cells)]
-    code = [each for each in stored if each.cell_type == "code" and each.text.strip()]
-    return [
-        Cell(number, each.text.replace("\r\n", "\n"), MAY_FAIL in each.metadata.tags)
-        for number, each in enumerate(code, 1)
-        if SKIPPED not in each.metadata.tags
-    ]
 
 
 def only_code(data: bytes, name: str) -> bytes:

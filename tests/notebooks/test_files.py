@@ -51,14 +51,14 @@ def stored(**changes: object) -> str:
 
 
 UNUSABLE = {
-    "empty": ("", "line 1 is not valid JSON"),
-    "cut off": (stored()[:-20], "not valid JSON"),
-    "conflict of git": ('{\n<<<<<<< HEAD\n"cells": []', "line 2 is not valid JSON"),
-    "web page": ("<!DOCTYPE html>", "not valid JSON"),
+    "empty": ("", "line 1 column 1"),
+    "cut off": (stored()[:-20], "line 1"),
+    "conflict of git": ('{\n<<<<<<< HEAD\n"cells": []', "line 2"),
+    "web page": ("<!DOCTYPE html>", "line 1"),
     "other JSON": ("[1, 2]", "is not a notebook"),
     "deep JSON": ("[" * 100_000, "is not a notebook"),
-    "number as source": (stored(cells=[{"cell_type": "code", "source": 1}]), "cells[0].source"),
-    "format 2": (stored(nbformat=2), "format 2"),
+    "number as source": (stored(cells=[v4.new_code_cell() | {"source": 1}]), "is not a notebook"),
+    "format 5": (stored(nbformat=5), "version 5"),
     "R": (stored(metadata={"kernelspec": {"name": "ir", "language": "R"}}), "notebook in R"),
     "Julia": (stored(metadata={"language_info": {"name": "julia"}}), "notebook in julia"),
     "only text": (stored(cells=[v4.new_markdown_cell("x = 1")]), "has no code"),
