@@ -37,8 +37,10 @@ RESUMES = "test_a_killed_trainer_continues_in_its_epoch"
 TESTS_OF_DEPENDENCIES = [
     "cli/test_bad_input.py",
     "cli/test_commands.py",
+    "cli/test_metrics_port.py",
     "learning/test_file_merge.py",
     "merge",
+    "notebooks/test_files.py",
     "observe/test_tampering.py",
     "test_text_files.py",
     "topology/test_families.py",

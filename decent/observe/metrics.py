@@ -1,7 +1,4 @@
-"""Serve the state of a run's workers over HTTP: to Prometheus as text, to `decent top` as JSON.
-
-The text format: https://prometheus.io/docs/instrumenting/exposition_formats
-"""
+"""Serve the state of a run's workers over HTTP: to Prometheus as text, to `decent top` as JSON."""
 
 from __future__ import annotations
 
@@ -11,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from http.client import HTTPException
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import ThreadingHTTPServer
 from typing import Any, NamedTuple, cast
 from urllib.request import ProxyHandler, build_opener
 
@@ -27,16 +24,13 @@ RUNNING = "training"
 class Metric(NamedTuple):
     """A Prometheus metric: its name, help text, and a function that reads a worker's status.
 
-    `samples` returns the values by their further labels, such as `peer="1"`.
+    `samples` returns the values by the value of `label`, which it may have besides "worker".
     """
 
     name: str
     help: str
     samples: Callable[[Status], Mapping[str, float | None]]
-
-    @property
-    def kind(self) -> str:
-        return "counter" if self.name.endswith("_total") else "gauge"
+    label: str = ""
 
 
 def _status_getter(key: str) -> Callable[[Status], Mapping[str, float | None]]:
@@ -46,7 +40,7 @@ def _status_getter(key: str) -> Callable[[Status], Mapping[str, float | None]]:
 
 def _state_samples(status: Status) -> Mapping[str, float | None]:
     present = status.get("state")
-    return {f'state="{state}"': int(state == present) for state in (*STATES, "ready", *FAILED)}
+    return {state: int(state == present) for state in (*STATES, "ready", *FAILED)}
 
 
 def _seconds_since_exchange(status: Status) -> Mapping[str, float | None]:
@@ -54,7 +48,7 @@ def _seconds_since_exchange(status: Status) -> Mapping[str, float | None]:
         return {}
     now = time.time()
     exchanged_at = status.get("exchanged_at") or {}
-    return {f'peer="{peer}"': max(0.0, now - at) for peer, at in exchanged_at.items()}
+    return {str(peer): max(0.0, now - at) for peer, at in exchanged_at.items()}
 
 
 METRICS = (
@@ -78,12 +72,16 @@ METRICS = (
         lambda status: {"": int(status.get("state") != "dead")},
     ),
     Metric(
-        "decent_state", "1 for the state that the worker is in, 0 for all others.", _state_samples
+        "decent_state",
+        "1 for the state that the worker is in, 0 for all others.",
+        _state_samples,
+        "state",
     ),
     Metric(
         "decent_since_exchange_seconds",
         "Time since the last exchange with a neighbour, or since training began.",
         _seconds_since_exchange,
+        "peer",
     ),
     Metric(
         "decent_silent_neighbours",
@@ -107,30 +105,24 @@ def serve_metrics(port: int | None) -> Iterator[Callable[[Sequence[Status]], Non
 
     Yields the function that takes new statuses. Raises ConfigError if the port is in use.
     """
-    latest: Sequence[Status] = ()
-
-    class Handler(BaseHTTPRequestHandler):
-        def do_GET(self) -> None:
-            if self.path == STATUSES:
-                kind = "application/json"
-                body = json.dumps(latest)
-            else:
-                kind = "text/plain; version=0.0.4"
-                body = prometheus_text(latest)
-            self.send_response(200)
-            self.send_header("Content-Type", kind)
-            self.end_headers()
-            self.wfile.write(body.encode())
-
-        def log_message(self, *_: object) -> None: ...
-
-    def update(statuses: Sequence[Status]) -> None:
-        nonlocal latest
-        latest = statuses
-
+    collector = _Collector()
     if port is None:
-        yield update
+        yield collector.update
         return
+    from prometheus_client import CollectorRegistry, MetricsHandler  # late: few runs need it
+
+    class Handler(MetricsHandler):
+        registry = CollectorRegistry()
+
+        def do_GET(self) -> None:
+            if self.path != STATUSES:
+                return super().do_GET()
+            self.send_response(200)
+            self.send_header("Content-Type", "application/json")
+            self.end_headers()
+            self.wfile.write(json.dumps(collector.statuses).encode())
+
+    Handler.registry.register(collector)
     try:
         server = ThreadingHTTPServer(("", port), Handler)
     except OSError as error:
@@ -138,7 +130,7 @@ def serve_metrics(port: int | None) -> Iterator[Callable[[Sequence[Status]], Non
         raise ConfigError(message, remedy="give a free port") from None
     threading.Thread(target=server.serve_forever, daemon=True).start()
     try:
-        yield update
+        yield collector.update
     finally:
         server.shutdown()
         server.server_close()
@@ -155,15 +147,24 @@ def fetch_statuses(address: str) -> list[Status] | None:
     return statuses if isinstance(statuses, list) else None
 
 
-def prometheus_text(statuses: Sequence[Status]) -> str:
-    """Return the metrics of all workers, without values that are unknown."""
-    lines = []
-    for metric in METRICS:
-        lines.append(f"# HELP {metric.name} {metric.help}")
-        lines.append(f"# TYPE {metric.name} {metric.kind}")
-        for status in statuses:
-            for label, value in metric.samples(status).items():
-                if value is not None:
-                    labels = ",".join(filter(None, [f'worker="{status["worker"]}"', label]))
-                    lines.append(f"{metric.name}{{{labels}}} {value}")
-    return "\n".join([*lines, ""])
+class _Collector:
+    """Holds the latest statuses, and gives their known values to prometheus-client."""
+
+    def __init__(self) -> None:
+        self.statuses: Sequence[Status] = ()
+
+    def update(self, statuses: Sequence[Status]) -> None:
+        self.statuses = statuses
+
+    def collect(self) -> Iterator[Any]:
+        from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+
+        for metric in METRICS:
+            kind = CounterMetricFamily if metric.name.endswith("_total") else GaugeMetricFamily
+            labels = ["worker", metric.label] if metric.label else ["worker"]
+            family = kind(metric.name, metric.help, labels=labels)
+            for status in self.statuses:
+                for label, value in metric.samples(status).items():
+                    if value is not None:
+                        family.add_metric([str(status["worker"]), label], value)
+            yield family

@@ -12,8 +12,8 @@ from observe.outcomes import statuses
 
 from cli.conftest import decent
 from decent.errors import ConfigError
+from decent.files.records import Status
 from decent.observe import fetch_statuses, serve_metrics
-from decent.observe.metrics import prometheus_text
 
 
 @pytest.fixture
@@ -28,36 +28,34 @@ def test_the_latest_metrics_of_each_worker_are_served(port: int) -> None:
         expose([*statuses(1, step=20), {"worker": 1, "state": "dead"}])
         with urlopen(f"http://127.0.0.1:{port}/metrics") as answer:
             lines = answer.read().decode().splitlines()
-    assert 'decent_steps_total{worker="0"} 20' in lines
+    assert 'decent_steps_total{worker="0"} 20.0' in lines
     dead = [line for line in lines if 'worker="1"' in line and "decent_state" not in line]
-    assert dead == ['decent_alive{worker="1"} 0']
+    assert dead == ['decent_alive{worker="1"} 0.0']
     assert "# TYPE decent_loss gauge" in lines
+    assert "# TYPE decent_steps_total counter" in lines
 
 
-def test_each_metric_has_a_help_text_and_a_type() -> None:
-    text = prometheus_text(statuses(2))
-    for name in {line.partition("{")[0] for line in text.splitlines() if line[0] != "#"}:
-        assert f"# HELP {name} " in text
-        assert f"# TYPE {name} " in text
-
-
-def test_what_an_alert_needs() -> None:
+def test_what_an_alert_needs(port: int) -> None:
     now = time.time()
     exchanged_at = {"1": now - 100, "2": now}
     training = statuses(1, step=40, exchanged_at=exchanged_at, silent=1.0, shared_steps=30.0)
-    found = read(prometheus_text([*training, {"worker": 1, "state": "dead", "silent": 2.0}]))
-    assert found['decent_state{worker="0",state="training"}'] == 1
-    assert found['decent_state{worker="0",state="merging"}'] == 0
-    assert found['decent_state{worker="1",state="dead"}'] == 1
-    assert found['decent_since_exchange_seconds{worker="0",peer="1"}'] == pytest.approx(100, abs=5)
-    assert found['decent_since_exchange_seconds{worker="0",peer="2"}'] == pytest.approx(0, abs=5)
+    found = scrape(port, [*training, {"worker": 1, "state": "dead", "silent": 2.0}])
+    assert found['decent_state{state="training",worker="0"}'] == 1
+    assert found['decent_state{state="merging",worker="0"}'] == 0
+    assert found['decent_state{state="dead",worker="1"}'] == 1
+    assert found['decent_since_exchange_seconds{peer="1",worker="0"}'] == pytest.approx(100, abs=5)
+    assert found['decent_since_exchange_seconds{peer="2",worker="0"}'] == pytest.approx(0, abs=5)
     assert found['decent_silent_neighbours{worker="0"}'] == 1
     assert 'decent_silent_neighbours{worker="1"}' not in found  # its last status says nothing now
     assert found['decent_contribution_ratio{worker="0"}'] == 0.75
 
 
-def read(text: str) -> dict[str, float]:
+def scrape(port: int, shown: list[Status]) -> dict[str, float]:
     """Return the value of each metric with its labels."""
+    with serve_metrics(port) as expose:
+        expose(shown)
+        with urlopen(f"http://127.0.0.1:{port}/metrics") as answer:
+            text = answer.read().decode()
     lines = [line.rpartition(" ") for line in text.splitlines() if line[0] != "#"]
     return {name: float(value) for name, _, value in lines}
 
