@@ -11,7 +11,7 @@ import click
 from decent.cli import options
 from decent.cli.options import FILE
 from decent.errors import ConfigError, ModelError
-from decent.system.signals import import_torch
+from decent.model.importing import import_torch
 
 if TYPE_CHECKING:
     from decent.merge_files.adapter_merge import MergedLayers, Rank

@@ -9,7 +9,7 @@ import click
 from decent.cli import options
 from decent.cli.launch import config_and_script
 from decent.cli.options import POSITIVE, RunOptions
-from decent.system.signals import import_torch
+from decent.model.importing import import_torch
 
 if TYPE_CHECKING:
     from rich.text import Text

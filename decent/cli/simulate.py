@@ -12,7 +12,7 @@ import click
 
 from decent.cli import options
 from decent.cli.options import FILE, RunOptions
-from decent.system.signals import import_torch
+from decent.model.importing import import_torch
 
 
 @click.command(short_help="Simulate a run on this machine.")

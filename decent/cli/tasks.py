@@ -7,7 +7,7 @@ from dataclasses import asdict
 import click
 
 from decent.cli import options
-from decent.system.signals import import_torch
+from decent.model.importing import import_torch
 
 
 @click.command(short_help="List the built-in tasks.")

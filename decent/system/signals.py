@@ -93,11 +93,5 @@ def ctrl_c_deferred() -> Iterator[None]:
             signal.raise_signal(signal.SIGINT)
 
 
-def import_torch() -> None:
-    """Import torch while Ctrl-C waits: its compiled code aborts the process at an interrupt."""
-    with ctrl_c_deferred():
-        import torch  # noqa: F401
-
-
 def _in_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()

@@ -18,7 +18,7 @@ from decent.cli.experts.serve import serve
 from decent.cli.group import CommandGroup
 from decent.cli.options import COUNT, FILE
 from decent.files.outputs import explaining_write_errors, new_folder
-from decent.system.signals import import_torch
+from decent.model.importing import import_torch
 
 if TYPE_CHECKING:
     from decent.experts.model.records import NetworkRecord

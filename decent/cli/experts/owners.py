@@ -13,7 +13,7 @@ import click
 from decent.cli import options
 from decent.cli.options import COUNT, FILE
 from decent.errors import ConfigError, InputWarning
-from decent.system.signals import import_torch
+from decent.model.importing import import_torch
 
 if TYPE_CHECKING:
     from decent.experts.owners.base import BasePipeline, PictureSize

@@ -15,7 +15,7 @@ import click
 from decent.cli import options
 from decent.cli.experts import owners
 from decent.errors import ConfigError
-from decent.system.signals import import_torch
+from decent.model.importing import import_torch
 
 if TYPE_CHECKING:
     from decent.experts.folder.store import Pipeline

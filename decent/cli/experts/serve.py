@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from decent.cli import options
-from decent.system.signals import import_torch
+from decent.model.importing import import_torch
 
 
 @click.command(short_help="Serve experts to other machines.")
