@@ -26,11 +26,11 @@ class Sender(msgspec.Struct):
 
 
 class CommonHeader(msgspec.Struct):
-    """The fields that a message has in every version. Those up to 0.4.0 have no `protocol`."""
+    """The fields that a message has in every version."""
 
     sender: Sender
+    protocol: int
     files: Files | None = None
-    protocol: int = 0
 
 
 class VersionHeader(msgspec.Struct):
@@ -50,10 +50,6 @@ def read_common_header(text: str) -> CommonHeader | None:
     """Decode the version-independent fields of a message; None if `text` is not a message."""
     with suppress(msgspec.DecodeError):
         return msgspec.json.decode(text, type=CommonHeader)
-    with suppress(msgspec.DecodeError):  # the release 2bbe3a4 sends only its files
-        files = msgspec.json.decode(text, type=Files)
-        first = min(files, default=0)
-        return CommonHeader(Sender(f"the machine of worker {first}", id=f"worker {first}"), files)
     return None
 
 

@@ -43,7 +43,7 @@ from decent.transport.rendezvous_server import (
     is_loopback,
 )
 from decent.transport.sealing import seal, seal_short, unseal, unseal_short
-from decent.transport.versions import EARLIER, OWN, RecentVersions, Version
+from decent.transport.versions import OWN, RecentVersions, Version
 
 Place = tuple[str, int]
 """a host and a port"""
@@ -274,14 +274,6 @@ class RendezvousConnections:
             return response
 
     def _exchange_texts(self, link: ServerConnection, leaving: Leaving) -> Response | None:
-        if not link.server:
-            # It asks for no texts: a client that asks twice for the same ones counts as slow.
-            greeting = Request(self._name, (), self._location, self.run, since=ALL_KNOWN)
-            first = self._send_request(link, greeting)
-            if first is not None and not first.server:
-                first = self._send_request(link, msgspec.structs.replace(greeting, since=0))
-            if first is None or self._avoid_legacy_run(link, first):
-                return first
         files = self.files
         status = self.status
         text = "" if files is link.files else self._encrypt_message(files)
@@ -330,23 +322,6 @@ class RendezvousConnections:
             link.status = status
             link.base = status if response.status_count else None
             link.base_count = response.status_count
-
-    def _avoid_legacy_run(self, link: ServerConnection, response: Response) -> bool:
-        """Return whether the server has a run of release 2bbe3a4, which our messages would crash.
-
-        If so, read their messages, and send a text that they cannot decrypt. They then print that
-        token or version differ.
-        """
-        if response.server:
-            return False
-        headings = [read_common_header(self._decrypt(each) or "") for each in response.texts]
-        if all(each is None or each.protocol for each in headings):
-            return False
-        self._receive(link, response, are_new=True)
-        self._send_request(
-            link, Request(self._name, (), self._location, text=str(OWN), since=ALL_KNOWN)
-        )
-        return True
 
     def _send_request(self, link: ServerConnection, request: Request) -> Response | None:
         try:
@@ -472,7 +447,7 @@ class RendezvousConnections:
         if version.protocol == OWN.protocol or is_coming or self._closing.is_set():
             return
         with self._lock:
-            is_new = self._told.add(version if version.protocol > EARLIER.protocol else EARLIER)
+            is_new = self._told.add(version)
         if is_new:
             text = f"a machine with {version} cannot train with this one, which has {OWN}"
             remedy = "Install the same version on all machines"

@@ -32,12 +32,10 @@ from typing import Literal
 import msgspec
 import zmq
 
-from decent.compat import FORMAT
 from decent.system.sockets import LocalAddress, unused_local_address
 from decent.transport import tcp
 from decent.transport.relay import Relay
-from decent.transport.sealing import seal, unseal
-from decent.transport.versions import EARLIER, OWN, RecentVersions, Version
+from decent.transport.versions import OWN, RecentVersions, Version
 
 MAX_TEXT_BYTES = 1 << 22
 """size of one text: that of a large model lists many parameters"""
@@ -69,7 +67,8 @@ class Request(msgspec.Struct, array_like=True):
     leaves: after "free" other machines may run these workers, after "ended" none may.
 
     A machine may store a further text, under its location with the ending `STATUS`. A
-    `short_status` updates that text, and replaces the previous short one.
+    `short_status` updates that text, and replaces the previous short one. `RendezvousClient` sets
+    `proof` and `version`.
     """
 
     name: str
@@ -80,12 +79,12 @@ class Request(msgspec.Struct, array_like=True):
     since: int = 0
     leaving: Leaving = ""
     proof: str = ""
-    version: Version = EARLIER
+    version: Version | None = None
     short_status: bytes = b""
 
     def signed(self, token: str) -> Request:
         """Return a copy of this request, signed with an HMAC whose key is `token`."""
-        # only the fields up to the proof, because a server of an earlier version drops the others
+        # only the fields up to the proof, because a server of another version may drop the others
         before = self.__struct_fields__.index("proof")
         data = msgspec.msgpack.encode((*msgspec.structs.astuple(self)[:before], ""))
         proof = hmac.new(token.encode(), data, hashlib.sha256).hexdigest()
@@ -100,7 +99,7 @@ class Response(msgspec.Struct, array_like=True):
     `refused`. `versions` are those of the clients that have just asked about the run.
 
     `status_count` is the count at which the client's own status was stored. It is 0 if there is
-    none, or if the server is too old to pass on `short_statuses`.
+    none, or if the server does not pass on `short_statuses`.
     """
 
     run: str
@@ -129,7 +128,8 @@ class _Run:
 
     def answer(self, request: Request) -> Response:
         now_s = time.perf_counter()
-        self.versions.add(request.version)
+        if request.version is not None:
+            self.versions.add(request.version)
         for worker in request.workers:
             location, until_s = self._locations.get(worker, (request.location, 0.0))
             if location != request.location and now_s < until_s:
@@ -269,10 +269,6 @@ class RendezvousServer:
             request = msgspec.msgpack.decode(message, type=Request)
         except (ValueError, RecursionError):
             return b""
-        if not request.proof:
-            refusal = self._refuse_without_proof(request)
-            if refusal is not None:
-                return msgspec.msgpack.encode(refusal)
         runs = self._runs_for(request)
         if runs is None:
             return msgspec.msgpack.encode(Response("", 0, [], refused=True))
@@ -284,30 +280,6 @@ class RendezvousServer:
         response = runs[request.name].answer(request)
         response.server = self.id
         return msgspec.msgpack.encode(response)
-
-    def _refuse_without_proof(self, request: Request) -> Response | None:
-        """Build the refusal for an old client (release 2bbe3a4) that cannot sign its requests.
-
-        Return None if no machine in its run has a newer version. The client sends no proof, and
-        knows no `refused`. It checks the terms of worker 0, and prints `occupied_by`.
-        """
-        run = self._runs.get(request.name) or self._guest_runs.get(request.name)
-        later = [] if run is None else [each for each in run.versions.all if each != EARLIER]
-        if run is None or not later:
-            return None
-        run.versions.add(EARLIER)
-        if request.since and not request.text:  # the count of 0 makes it send its text again
-            return Response("", 0, [], refused=True)
-        # With a sealed text a stranger could try tokens offline. But a private server has a random
-        # token, or its run has a random name.
-        knows_token = unseal(request.text, request.name, self._token) is not None
-        if 0 in request.workers or not (knows_token or self._private):
-            where = f"a run with {later[0]}, which this machine has to install first"
-            return Response("", 0, [], occupied_by=where, refused=True)
-        terms = {**msgspec.structs.asdict(later[0]), "workers": [0], "format": FORMAT}
-        files = {0: {"terms.json": msgspec.json.encode(terms).decode(), "offer.json": "{}"}}
-        text = seal(msgspec.json.encode(files).decode(), request.name, self._token)
-        return Response("", 0, [text], refused=True)
 
     def _runs_for(self, request: Request) -> dict[str, _Run] | None:
         """Return the runs, by name, that the request may access; None if access is denied."""

@@ -12,7 +12,7 @@ import msgspec
 from decent.files.text_files import make_printable
 from decent.version import VERSION
 
-PROTOCOL = 18_632159
+PROTOCOL = 19_789421
 """a number, and six digits that follow from the schemas of all that machines send.
 tests/transport/test_versions.py computes the digits. Raise the number if a meaning changes"""
 MOST_VERSIONS = 8
@@ -26,13 +26,10 @@ class Version(msgspec.Struct, frozen=True, array_like=True):
     protocol: int
 
     def __str__(self) -> str:
-        name = f"decent {make_printable(self.decent)[:32]}"
-        return name if self == EARLIER else f"{name} (protocol {self.protocol})"
+        return f"decent {make_printable(self.decent)[:32]} (protocol {self.protocol})"
 
 
 OWN = Version(VERSION, PROTOCOL)
-EARLIER = Version("0.4.0 or earlier", 11)
-"""stands for the releases whose requests do not say their version"""
 
 
 def version_mismatch_remedy(other: Version) -> str:

@@ -1,6 +1,6 @@
 """Machines with different protocols meet at a rendezvous server, and both learn of it.
 
-Machines of earlier releases are played by the bytes that these send.
+Machines of other releases are played by the bytes that these send.
 """
 
 from __future__ import annotations
@@ -34,8 +34,7 @@ from decent.transport.versions import OWN, Version
 
 HOST = "127.0.0.1"
 TOKEN = "the token"
-RELEASE_4 = Version("0.4.0", 11)
-RELEASE_3 = Version("0.1.0", 10)
+EARLIER = Version("0.5.0", 12_000000)
 LATER = Version("9.0.0", 99_000000)
 
 
@@ -46,11 +45,8 @@ def files_of(version: Version, worker: int) -> dict[int, dict[str, str]]:
 
 def text_of(version: Version, worker: int) -> str:
     """Return the sealed message of a machine with this version."""
-    message: Any = files_of(version, worker)
-    if version != RELEASE_3:
-        message = {"sender": {"name": "laptop", "id": "1", "state": "unknown"}, "files": message}
-    if version == LATER:
-        message["protocol"] = version.protocol
+    sender = {"name": "laptop", "id": "1", "state": "unknown"}
+    message = {"sender": sender, "files": files_of(version, worker), "protocol": version.protocol}
     return seal(json.dumps(message), "run", TOKEN)
 
 
@@ -59,11 +55,10 @@ def ask(
 ) -> Response:
     """Send a request as a machine with this version does."""
     fields = ["run", workers, "laptop", "", text, since, ""]
-    if version != RELEASE_3:
-        signed = msgspec.msgpack.encode([*fields, ""])
-        fields.append(hmac.new(TOKEN.encode(), signed, hashlib.sha256).hexdigest())
+    signed = msgspec.msgpack.encode([*fields, ""])
+    fields += [hmac.new(TOKEN.encode(), signed, hashlib.sha256).hexdigest(), version]
     if version == LATER:
-        fields += [version, b"", "a further field"]
+        fields += [b"", "a further field"]
     with zmq.Context() as context, context.socket(zmq.REQ) as socket:
         socket.connect(f"tcp://{HOST}:{server.port}")
         socket.send(msgspec.msgpack.encode(fields))
@@ -133,7 +128,7 @@ def opened(texts: list[str]) -> list[Any]:
 
 
 @pytest.mark.parametrize("workers", [[], [1]], ids=["join", "worker"])
-@pytest.mark.parametrize("version", [RELEASE_3, RELEASE_4, LATER], ids=str)
+@pytest.mark.parametrize("version", [EARLIER, LATER], ids=str)
 def test_one_line_names_a_version_that_has_come(
     server: RendezvousServer,
     ours: OurMachine,
@@ -146,7 +141,7 @@ def test_one_line_names_a_version_that_has_come(
         ours.exchange()
     [line] = capsys.readouterr().err.splitlines()
     assert str(OWN) in line
-    assert (str(LATER) if version == LATER else "0.4.0") in line
+    assert str(version) in line
 
 
 def test_the_same_version_is_not_mentioned(
@@ -161,7 +156,7 @@ def test_the_same_version_is_not_mentioned(
     assert capsys.readouterr().err == ""
 
 
-@pytest.mark.parametrize("version", [RELEASE_4, LATER], ids=str)
+@pytest.mark.parametrize("version", [EARLIER, LATER], ids=str)
 def test_only_the_terms_of_another_protocol_are_read(
     server: RendezvousServer, ours: OurMachine, version: Version
 ) -> None:
@@ -177,56 +172,21 @@ def test_only_the_terms_of_another_protocol_are_read(
 
 
 @pytest.mark.usefixtures("ours")
-def test_release_4_finds_the_terms_that_it_checks(server: RendezvousServer) -> None:
-    message, _ = opened(ask(server, RELEASE_4, []).texts)
+def test_another_version_finds_the_terms_that_it_checks(server: RendezvousServer) -> None:
+    message, _ = opened(ask(server, EARLIER, []).texts)
     terms = json.loads(message["files"]["0"]["terms.json"])
     assert {"name", "id"} <= message["sender"].keys()
     assert Version(terms["decent"], terms["protocol"]) == OWN
     assert {"workers", "format"} <= terms.keys()
 
 
-@pytest.mark.usefixtures("ours")
-def test_release_3_gets_terms_in_its_own_form(server: RendezvousServer) -> None:
-    assert ask(server, RELEASE_3, [1], since=1) == Response("", 0, [], refused=True)
-    [files] = opened(ask(server, RELEASE_3, [1], text_of(RELEASE_3, 1)).texts)
-    terms = msgspec.json.decode(files["0"]["terms.json"], type=LaunchSettings)
-    assert Version(terms.decent, terms.protocol) == OWN
-
-
-@pytest.mark.usefixtures("ours")
-def test_without_the_token_release_3_gets_no_sealed_text(server: RendezvousServer) -> None:
-    response = ask(server, RELEASE_3, [1], seal("{}", "run", "another token"))
-    assert response.texts == []
-    assert str(OWN) in response.occupied_by
-
-
-def test_release_3_may_use_a_relay_by_itself(server: RendezvousServer) -> None:
-    for _ in range(2):
-        response = ask(server, RELEASE_3, [0], text_of(RELEASE_3, 0))
-    assert (response.count, response.refused) == (2, False)
-
-
 # this machine comes
 
 
-def test_a_server_of_release_4_accepts_our_proof() -> None:
+def test_a_server_of_another_version_accepts_our_proof() -> None:
     request = Request("run", (1,), "pc", version=OWN).signed(TOKEN)
     as_it_signs = msgspec.msgpack.encode(["run", [1], "pc", "", "", 0, "", ""])
     assert request.proof == hmac.new(TOKEN.encode(), as_it_signs, hashlib.sha256).hexdigest()
-
-
-def test_a_run_of_release_3_gets_no_message_that_would_end_it(
-    server: RendezvousServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    server.id = ""  # like a server of that release, which also tells no clients apart
-    monkeypatch.setattr(server, "_runs_for", lambda request: server._runs)
-    monkeypatch.setattr(server, "_refuse_without_proof", lambda request: None)
-    ask(server, RELEASE_3, [0], text_of(RELEASE_3, 0))
-    with closing(OurMachine(server, worker=1)) as ours:
-        [message] = ours.heard
-    assert json.loads(message.files[0]["terms.json"])["protocol"] == RELEASE_3.protocol
-    [text] = ask(server, RELEASE_3, [0]).texts
-    assert unseal(text, "run", TOKEN) is None
 
 
 @pytest.mark.parametrize("state", ["waiting", "failed"])
@@ -244,7 +204,7 @@ def find_run(server: RendezvousServer) -> join.FoundRun:
     return join.find_run(InvitationCode((f"{HOST}:{server.port}",), "run", TOKEN), LocalNetwork([]))
 
 
-@pytest.mark.parametrize(("version", "here"), [(RELEASE_4, "newer"), (LATER, "older")], ids=str)
+@pytest.mark.parametrize(("version", "here"), [(EARLIER, "newer"), (LATER, "older")], ids=str)
 def test_join_names_both_versions(server: RendezvousServer, version: Version, here: str) -> None:
     with running(server, version), pytest.raises(ConfigError) as raised:
         find_run(server)
@@ -256,7 +216,7 @@ def test_the_version_of_a_machine_that_has_gone_does_not_count(
     server: RendezvousServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(join, "SEARCH_S", 1.0)
-    ask(server, RELEASE_4, [0], text_of(RELEASE_4, 0))
+    ask(server, EARLIER, [0], text_of(EARLIER, 0))
     with pytest.raises(join.NobodyThere):
         find_run(server)
 
