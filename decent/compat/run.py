@@ -25,3 +25,25 @@ def with_script(configuration: dict[str, Any], script: dict[str, Any]) -> dict[s
     """Add `script` to a format 1 configuration, and drop the keys that scripts do not use."""
     tables = {key: value for key, value in configuration.items() if key not in TASKS_OWN}
     return {**tables, "script": script}
+
+
+def missing_fields(
+    configuration: dict[str, Any], graph: str, state: dict[str, Any]
+) -> dict[str, Any]:
+    """Return the fields that an old `run.json` lacks, for a run that resumes.
+
+    `graph` is the digest of its topology. `state` is a communicator's checkpoint, which tells the
+    chunk size that "auto" meant then; it is empty if the workers train independently.
+    """
+    runtime = configuration["runtime"]
+    chunk_kib = state.get("chunk_kib") if runtime["chunk_kib"] == "auto" else None
+    if chunk_kib is not None:
+        configuration = configuration | {"runtime": runtime | {"chunk_kib": chunk_kib}}
+    return {"config": configuration, "graph": graph, "chunk_kib": chunk_kib}
+
+
+def step_at_checkpoint(state: dict[str, Any]) -> int:
+    """Return the run's step in a communicator's checkpoint. Old ones have only the worker's own."""
+    own_steps = state.get("clock", {}).get("steps", 0)
+    step: int = state.get("progress", {}).get("step", own_steps)
+    return step

@@ -25,7 +25,7 @@ import msgspec
 
 from decent import compat
 from decent import config as configs
-from decent.compat.run import with_script
+from decent.compat.run import missing_fields, with_script
 from decent.config import NAMED, PLACES, Config, Strict
 from decent.errors import ConfigError, DamagedFile
 from decent.files import digests
@@ -476,14 +476,13 @@ def _describe_missing_checkpoints(workers: list[int]) -> str:
 
 
 def _with_missing_fields(run: RunRecord, out: Path, config: Config) -> RunRecord:
-    """Return `run` with the fields that older versions did not store in `run.json`."""
-    if run.group_size > 1 and config.runtime.chunk_kib == "auto":
-        worker, span = next(iter(run.spans.items()))
-        tree = run.checkpoints(out, worker).load_communicator_state(span, whole=False)
-        run = msgspec.structs.replace(run, chunk_kib=tree.get("chunk_kib"))
-    began_with = msgspec.to_builtins(run.with_chunk_size(config))
+    """Return `run` with the fields that its `run.json` lacks."""
+    worker, span = next(iter(run.spans.items()), (0, None))
+    state = {}
+    if span is not None and run.group_size > 1:
+        state = run.checkpoints(out, worker).load_communicator_state(span, whole=False)
     graph = topology_digest(config.make_topology())
-    return msgspec.structs.replace(run, config=began_with, graph=graph)
+    return msgspec.structs.replace(run, **missing_fields(msgspec.to_builtins(config), graph, state))
 
 
 # is it still the same run?

@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
+from decent.compat.run import step_at_checkpoint
 from decent.files import digests
 from decent.files.run_folder import RunFolder
 from decent.launcher.machine.stored import StoredCheckpoints
@@ -57,8 +58,7 @@ def _recent_checkpoints(files: Checkpoints, damaged: list[str]) -> tuple[list[Ch
         recent.insert(0, span)
     if newest is None:
         return [], 0
-    own_steps = newest.get("clock", {}).get("steps", 0)  # all that earlier releases have
-    return recent, newest.get("progress", {}).get("step", own_steps)
+    return recent, step_at_checkpoint(newest)
 
 
 def back_up_models(
