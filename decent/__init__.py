@@ -8,7 +8,6 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from decent.compat import renamed
 from decent.version import VERSION
 
 __version__ = VERSION
@@ -53,6 +52,3 @@ def __getattr__(name: str) -> Any:
 
 def __dir__() -> list[str]:
     return sorted([*_HOMES, "__version__"])
-
-
-renamed.install()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import pkgutil
 import re
 import runpy
 import shlex
@@ -83,8 +84,21 @@ def test_python_compiles(block: Block) -> None:
 def test_what_python_imports_of_decent_is_there(block: Block) -> None:
     for node in ast.walk(ast.parse(block.text)):
         if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("decent"):
-            module = __import__(node.module or "", fromlist=["_"])
-            assert [name.name for name in node.names if not hasattr(module, name.name)] == []
+            names = [name.name for name in node.names]
+            module = __import__(node.module or "", fromlist=names)
+            assert [name for name in names if not hasattr(module, name)] == []
+
+
+def _dotted_names() -> list[str]:
+    """Return the names like `decent.x.y` in all pages, without the keys of safetensors metadata."""
+    text = "\n".join(page.read_text() for page in PAGES if page.name != "CHANGELOG.md")
+    metadata = {f"decent.{key}" for key in ("aliases", "among", "format")}
+    return sorted({*re.findall(r"(?<![\w./-])decent(?:\.\w+)+(?::\w+)?", text)} - metadata)
+
+
+@pytest.mark.parametrize("name", _dotted_names())
+def test_the_python_names_that_pages_show_exist(name: str) -> None:
+    assert pkgutil.resolve_name(name) is not None
 
 
 @pytest.mark.parametrize("block", written_in("toml"), ids=str)

@@ -23,7 +23,7 @@ def test_a_failed_write_does_not_stop_the_program() -> None:
 
 def test_missing_standard_streams_are_opened(tmp_path: Path) -> None:
     script = (
-        "import os; from decent import streams; streams.open_missing_streams();"
+        "import os; from decent.files import streams; streams.open_missing_streams();"
         "fd = os.open('data', os.O_CREAT | os.O_RDWR); os.write(fd, b'%d' % fd);"
         "os.system('echo lost')"
     )

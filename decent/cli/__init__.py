@@ -19,7 +19,6 @@ from decent.cli.keygen import keygen
 from decent.cli.launch import launch
 from decent.cli.leave import leave
 from decent.cli.merge import merge
-from decent.cli.old import aliases, commands
 from decent.cli.plan import plan
 from decent.cli.relay import relay
 from decent.cli.report import report
@@ -50,7 +49,3 @@ for command in (launch, invite, join, leave, finish, top, report, merge, simulat
     main.add_command(command)
 for command in (tasks, topology, worker, relay, template, keygen, experts, dev):
     main.add_command(command)
-for command in (commands.audit, commands.doctor, commands.schedule, commands.trace):
-    main.add_command(command)
-
-aliases.add(main)

@@ -28,12 +28,11 @@ class CommandGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Return the command that is called. For an unknown one, suggest a listed command."""
+        """Return the command that is called. For an unknown one, suggest a similar one."""
         name = args[0]
         if name in self.commands or name.startswith("-") or ctx.resilient_parsing:
             return super().resolve_command(ctx, args)
-        listed = [known for known, command in self.commands.items() if not command.hidden]
-        message = f"No such command {name!r}. {did_you_mean(name, listed).capitalize()}"
+        message = f"No such command {name!r}. {did_you_mean(name, self.commands).capitalize()}"
         raise click.UsageError(message.strip(), ctx)
 
     def main(self, *args: Any, **extra: Any) -> Any:

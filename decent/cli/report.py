@@ -102,7 +102,7 @@ def report(
     if audit:
         ctx.exit(audit_run(runs[0], edges, as_json))
     elif trace is not None:
-        write_trace(runs[0], trace, "--trace")
+        write_trace(runs[0], trace)
     elif csv is not None:
         _write_curves(runs, csv)
     elif xs or ys or _is_sweep(runs) or (out and out.suffix.lower() in (".svg", ".pdf", ".png")):
@@ -173,12 +173,12 @@ def _write_curves(runs: Sequence[Path], file: Path) -> None:
     click.echo(file)
 
 
-def write_trace(run: Path, file: Path, option: str) -> None:
-    """Write the events of a run for Perfetto. The user has given the file with this `option`."""
+def write_trace(run: Path, file: Path) -> None:
+    """Write the events of a run for Perfetto."""
     from decent.observe import perfetto
 
-    check_file(file, option=option)
-    with explaining_write_errors(file, option):
+    check_file(file, option="--trace")
+    with explaining_write_errors(file, "--trace"):
         count = perfetto.write_perfetto(run, file)
     click.echo(f"{file}: {count:,} events. Open it at https://ui.perfetto.dev")
 

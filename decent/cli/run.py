@@ -307,5 +307,4 @@ def print_summary(
         click.echo(f"\nto load the result:\n\n{textwrap.indent(code, '    ')}\n", err=as_json)
     workers = RunFolder(folder).existing_workers()
     if summary["interrupted"] and any(any(each.checkpoints.glob("*.pt")) for each in workers):
-        # scripts that were written for earlier releases look for this line
         click.echo(f"go on with it: {shell.quote(*again(folder))}", err=as_json)

@@ -1,4 +1,4 @@
-"""Keep the stored files and the names of earlier releases working: migrations and aliases.
+"""Open the files that earlier releases have stored: format numbers and migrations.
 
 Every file written for later use says its `format`, one number for all kinds of files. It increases
 when a reader of the release before could not read what is written now.
@@ -25,7 +25,6 @@ from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Any
 
-from decent.compat import aliases
 from decent.errors import DamagedFile, NewerFormat
 
 FORMAT = 9
@@ -46,14 +45,6 @@ UNCHANGED = (
 def add_format_number(data: Mapping[str, Any]) -> dict[str, Any]:
     """Return `data` with the current format version as its first key."""
     return {KEY: FORMAT, **data}
-
-
-def with_former_keys(what: str, result: dict[str, Any]) -> dict[str, Any]:
-    """Return a result that is printed as JSON, also with the keys that earlier releases used.
-
-    `what` names the result in `aliases.RESULTS`.
-    """
-    return result | {old: result[new] for new, old in aliases.RESULTS[what].items()}
 
 
 def upgrade_data(kind: str, data: Any, where: object = "") -> Any:

@@ -1,27 +1,27 @@
-"""Upgrade old configurations: a run's `config.toml`, users' files, and `--set KEY=VALUE`.
+"""Upgrade old configurations: a run's `config.toml`, and those that users have written.
 
-Keys that were renamed stand in `aliases.KEYS`; all others are as they were.
+Neither has a number before format 3, so they cannot be told apart.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from decent.compat import renamed
-from decent.compat.aliases import KEYS
-
+KEYS = {
+    "simulation.fidelity": "method.name",
+    "topology.rounds": "method.rounds",
+    "topology.file": "topology.name",
+}
+"""a key of format 1 → the present one"""
 DEFAULTS = {"simulation.fidelity": "network", "topology.rounds": "static"}
 """what format 1 wrote into every configuration, whether or not the user had asked for it"""
+MOVED_TASKS = dict.fromkeys(
+    ("decent.chaos.paced:Paced", "decent.chaos.run:Paced", "decent.chaos.task:PacedTask"),
+    "decent.dev.chaos.task:PacedTask",
+)
+"""a task that decent itself named by its module up to format 3 → its present name"""
 STORED_BY_3 = {"announce", "chunk_kib", "dead_s", "gpus_per_worker", "ranks", "shared_memory"}
 """keys of [runtime] that tell a `config.toml` of format 3 from a file that a person has written"""
-
-
-def present_key(old_key: str) -> str:
-    """Return the present name of a dotted key, and warn if it was renamed."""
-    if old_key not in KEYS:
-        return old_key
-    renamed.warn_about_flag(old_key, f"is now {KEYS[old_key]}")
-    return KEYS[old_key]
 
 
 def from_1(data: dict[str, Any]) -> dict[str, Any]:
@@ -29,14 +29,14 @@ def from_1(data: dict[str, Any]) -> dict[str, Any]:
     tables = {
         name: dict(table) if isinstance(table, dict) else table for name, table in data.items()
     }
-    for old in KEYS:
+    for old, new in KEYS.items():
         table, name = old.split(".")
         inner = tables.get(table)
         if not isinstance(inner, dict) or name not in inner:
             continue
         value = inner.pop(name)
         if value != DEFAULTS.get(old):
-            _set_renamed_key(tables, present_key(old), value)
+            _set_renamed_key(tables, new, value)
     return tables
 
 
@@ -52,7 +52,16 @@ def _set_renamed_key(tables: dict[str, Any], dotted: str, value: Any) -> None:
 
 
 def from_3(data: dict[str, Any]) -> dict[str, Any]:
-    """Upgrade from format 3: mark the averaging settings as defaults that a script may override.
+    """Upgrade from format 3: rename a task that has moved, and mark a script's defaults."""
+    task = data.get("task")
+    name = task.get("name") if isinstance(task, dict) else None
+    if isinstance(name, str) and name in MOVED_TASKS:
+        data = data | {"task": data["task"] | {"name": MOVED_TASKS[name]}}
+    return _with_defaulted_averaging(data)
+
+
+def _with_defaulted_averaging(data: dict[str, Any]) -> dict[str, Any]:
+    """Mark the averaging settings as defaults that a script may override.
 
     This applies to stored runs of a script that average over all workers.
 

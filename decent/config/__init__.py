@@ -644,7 +644,10 @@ def load(
     settings = []
     for override in overrides:
         key, equals, value = override.partition("=")
-        settings.append(configuration.present_key(key.strip()) + equals + value)
+        key = key.strip()
+        if key in configuration.KEYS:  # its upgrade would give way to a value in the file
+            raise ConfigError(f"there is no key {key}", remedy=f"set {configuration.KEYS[key]}")
+        settings.append(key + equals + value)
     if task_options is not None and not script.is_set:
         settings = _with_task_prefix(settings, data, task_options)
     _remove_replaced_defaults(data, _overrides.parse_overrides(settings), chosen_by_user)

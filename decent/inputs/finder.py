@@ -21,7 +21,6 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
-from decent.compat import renamed
 from decent.errors import InputError, did_you_mean
 from decent.inputs import trust
 from decent.inputs.trust import is_import_path
@@ -152,7 +151,6 @@ def _call_with_checked_options(
     which: str, maker: Any, options: Mapping[str, Any], error: type[InputError]
 ) -> Any:
     """Return `maker(**options)`; first check that it has these options, and their types."""
-    options = renamed.with_present_names(maker, dict(options))
     parameters = inspect.signature(maker).parameters
     free = any(known.kind is known.VAR_KEYWORD for known in parameters.values())
     for key, value in options.items():

@@ -135,18 +135,12 @@ def test_single_models_are_drawn_from(home: Path, tmp_path: Path) -> None:
         assert decent("experts", "sample", home, "--student", *option, "-o", out).exit_code == 2
 
 
-def test_migrate_is_the_strategy_travel(home: Path, tmp_path: Path) -> None:
-    found = []
-    for name, strategy in (
-        ("old", ["--strategy", "top_k:1", "--migrate", 2]),
-        ("new", ["--strategy", "travel:2"]),
-    ):
-        out = tmp_path / f"{name}.safetensors"
-        assert decent("experts", "sample", home, "-n", 4, *strategy, "-o", out).exit_code == 0
-        with safe_open(out, "pt") as file:
-            found.append(file.get_tensor("x"))
-            assert json.loads(file.metadata()["samples"])["strategy"] == "travel:2"
-    assert torch.equal(*found)
+def test_samples_name_the_strategy_travel(home: Path, tmp_path: Path) -> None:
+    out = tmp_path / "samples.safetensors"
+    done = decent("experts", "sample", home, "-n", 4, "--strategy", "travel:2", "-o", out)
+    assert done.exit_code == 0, done.output
+    with safe_open(out, "pt") as file:
+        assert json.loads(file.metadata()["samples"])["strategy"] == "travel:2"
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,8 @@
-"""Configurations of earlier releases, in files, by --set and as tables, mean what they meant."""
+"""Configurations of earlier releases, in files and as tables, mean what they meant."""
 
 from __future__ import annotations
 
+import pkgutil
 from pathlib import Path
 from typing import Any
 
@@ -9,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decent.compat import FORMAT, configuration, renamed
+from decent.compat import FORMAT, configuration
 from decent.config import Config, from_dict, load, write_config
 from decent.errors import ConfigError, DamagedFile, NewerFormat
 
@@ -35,14 +36,22 @@ def test_a_renamed_key_sets_the_present_one(
     file = tmp_path / "run.toml"
     file.write_text(f'[{table}]\n{name} = "{chosen}"\n')
     assert value(load(file), new) == chosen
-    assert value(load(None, [f"{old}={chosen}"]), new) == chosen
     assert value(from_dict({table: {name: chosen}}), new) == chosen
 
 
-def test_the_last_override_counts_under_either_name() -> None:
-    given = ["method.name=ideal", "simulation.fidelity=network"]
-    assert load(None, given).method.name == "network"
-    assert load(None, given[::-1]).method.name == "ideal"
+@pytest.mark.parametrize(("old", "chosen", "new"), OLD_KEYS)
+def test_an_override_of_a_renamed_key_names_the_present_one(
+    old: str, chosen: str, new: str
+) -> None:
+    with pytest.raises(ConfigError, match=f"no key {old}. Set {new}"):
+        load(None, [f"{old}={chosen}"])
+
+
+@pytest.mark.parametrize("name", configuration.MOVED_TASKS)
+def test_a_stored_task_that_has_moved_is_found(name: str, tmp_path: Path) -> None:
+    file = tmp_path / "config.toml"
+    file.write_text(f'format = 3\n[task]\nname = "{name}"\n')
+    assert callable(pkgutil.resolve_name(load(file).task.name))
 
 
 def test_a_round_based_method_stays_beside_its_old_keys() -> None:
@@ -57,25 +66,6 @@ def test_a_round_based_method_stays_beside_its_old_keys() -> None:
     assert config.method.name == "local_sgd"
     assert config.method.options == {"period": 5}
     assert config.method.rounds == "one_peer_exponential"
-
-
-def test_a_renamed_key_is_named_once_with_its_replacement(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr(renamed, "warned", set())
-    for _ in range(2):
-        load(None, ["simulation.fidelity=ideal"])
-    [line] = capsys.readouterr().err.splitlines()
-    assert "simulation.fidelity" in line
-    assert "method.name" in line
-
-
-def test_defaults_that_nobody_chose_are_dropped_without_a_word(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr(renamed, "warned", set())
-    from_dict({"simulation": {"fidelity": "network"}, "topology": {"rounds": "static"}})
-    assert capsys.readouterr().err == ""
 
 
 @settings(max_examples=25)

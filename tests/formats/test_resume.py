@@ -185,7 +185,7 @@ def test_gossip_resumes_in_the_middle_of_an_exchange_of_factors(stored: Stored) 
         after = newest_state(run, me)
         edge = after["exchanges"]["edges"][1 - me]
         assert edge["generation"] == 0
-        assert edge["pieces"][0][0] > number + 1
+        assert edge["pieces"][0][0] == after["stats"]["completed"] > number + 1
         assert after["stats"]["factored_values"] > before["stats"]["factored_values"]
 
 

@@ -18,7 +18,7 @@ from decent.errors import DamagedFile, NewerFormat
 from decent.files.machines import read_machines
 from decent.files.writing import read_stored
 from decent.observe import curves
-from decent.observe.audit.render import audit_as_dict, audit_run
+from decent.observe.audit.render import audit_run
 from decent.observe.summary import read_summary
 from decent.observe.traces import read_events
 from formats import RELEASES
@@ -72,13 +72,6 @@ def test_the_machines_of_an_invited_run_are_read(stored: Stored, name: str, here
     [own] = [each for each in machines if each.here]
     assert (own.name, own.state) == (here, "stopped")
     assert own.step == own.visits[0].last == {"pc": 47, "laptop": 44}[here]
-
-
-def test_an_audit_has_its_former_keys(stored: Stored) -> None:
-    """Programs read its JSON."""
-    found = audit_as_dict(audit_run(stored("3ad193f", "finished-run")))
-    assert {"culprits", "settled", "unclosed", "balanced", "off", "edges"} <= found.keys()
-    assert {"most", "off", "workers"} <= found["edges"][0].keys()
 
 
 @pytest.mark.parametrize(("release", "name"), WITH_WORKERS)

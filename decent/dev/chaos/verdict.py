@@ -23,7 +23,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decent import compat
 from decent.dev.chaos.faults import DAMAGING, MAGNIFYING, RESTARTING, PlannedFault
 from decent.dev.chaos.injector import FaultInjector
 from decent.dev.chaos.render import LABELS
@@ -90,7 +89,7 @@ def judge_run(
     if not hang:
         findings += _merge_findings(merged)
         findings += _loss_findings(loss, limit)
-    found = {
+    return {
         "ok": not findings,
         "findings": findings,
         "hang": bool(hang),
@@ -105,7 +104,6 @@ def judge_run(
         "audit": None if report is None else _audit_statistics(report),
         "merged_among": next(iter(merged.values()), []),
     }
-    return compat.with_former_keys("chaos", found)
 
 
 # findings
@@ -236,7 +234,7 @@ def _exchange_statistics(results: Iterable[Mapping[str, Any]]) -> dict[str, floa
 
 
 def _audit_statistics(report: AuditReport) -> dict[str, Any]:
-    figures = {
+    return {
         "balanced": report.balanced,
         "off": report.off,
         "bound": report.bound,
@@ -245,4 +243,3 @@ def _audit_statistics(report: AuditReport) -> dict[str, Any]:
         "one_sided": len(report.one_sided),
         "incomplete": report.incomplete,
     }
-    return compat.with_former_keys("audit of chaos", figures)

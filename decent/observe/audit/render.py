@@ -11,7 +11,6 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from decent import compat
 from decent.files.run_folder import RunFolder
 from decent.observe.audit.balance import AuditReport, EdgeBalance, audit
 from decent.observe.audit.files import check_files
@@ -120,6 +119,5 @@ def audit_as_dict(report: AuditReport) -> dict[str, Any]:
     known |= {"balanced": report.balanced, "incomplete": report.incomplete}
     for each in known["findings"] + known["one_sided"]:
         each["exchange"] = each["exchange"] and each["exchange"]._asdict()
-    known["edges"] = [compat.with_former_keys("edge", edge) for edge in known["edges"]]
-    found: dict[str, Any] = without_non_finite(compat.with_former_keys("audit", known))
+    found: dict[str, Any] = without_non_finite(known)
     return found

@@ -1,1 +1,0 @@
-"""Commands and flags of earlier releases, which keep working."""
