@@ -9,21 +9,19 @@ from __future__ import annotations
 
 import heapq
 import math
-import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from decent.errors import ConfigError, InputWarning
+from decent.errors import ConfigError
 from decent.files import limits, text_files
-from decent.inputs.tables.delimited import DECLARATION, UNNAMED
-from decent.inputs.tables.lines import numbered_lines
-from decent.inputs.tables.notes import BadLine, Notes
-from decent.inputs.tables.records import QUOTED, Record, Splitter
+from decent.inputs.tables.grid import TITLES, Grid, read_grid
+from decent.inputs.tables.notes import BadLine, Notes, reporting
+from decent.inputs.tables.rows import Row
 from decent.inputs.tables.units import UNITS_MS, unit_in, words_in
-from decent.inputs.tables.values import THOUSANDS, column_name
+from decent.inputs.tables.values import column_name, number
 
 MAX_BYTES = 16 * limits.MIB
 MOST_MACHINES = 65_535
@@ -56,7 +54,7 @@ class Churn:
         return range(self.first, self.workers)
 
 
-class Row(NamedTuple):
+class _Event(NamedTuple):
     at_ms: float
     joins: bool
     name: str
@@ -67,24 +65,20 @@ def read_churn(path: Path) -> Churn:
     """Return the trace in a file. Raises ConfigError if it is invalid, or no run survives it."""
     with limits.naming(path), ConfigError.about(path, "a trace"):
         text = text_files.read(path, MAX_BYTES)
-    notes = Notes()
-    try:
-        churn = _number_machines(sorted(_rows(text, notes), key=lambda row: row.at_ms))
-    except BadLine as error:
-        raise ConfigError(f"{path}, {error}", remedy=error.remedy) from None
-    if churn is None:
-        raise ConfigError(f"{path} has no machine that is added or removed", remedy=FORMAT)
-    if notes.counts:
-        warnings.warn(f"{path} has {notes.describe()}", InputWarning, stacklevel=1)
+    with reporting(path, ConfigError) as notes:
+        events = _read_events(read_grid(text, notes), notes)
+        churn = _number_machines(sorted(events, key=lambda each: each.at_ms))
+        if churn is None:
+            raise ConfigError(f"{path} has no machine that is added or removed", remedy=FORMAT)
     return churn
 
 
-def _number_machines(rows: list[Row]) -> Churn | None:
+def _number_machines(events: list[_Event]) -> Churn | None:
     """Give each machine the lowest number that is free when it joins."""
     numbers: dict[str, int] = {}
     freed: list[int] = []
     changes = []
-    for at_ms, joins, name, line in rows:
+    for at_ms, joins, name, line in events:
         if joins == (name in numbers):
             problem = "adds {!r} again" if joins else "removes {!r}, which is not there"
             raise BadLine(line, problem.format(name), "check the lines before it")
@@ -93,7 +87,7 @@ def _number_machines(rows: list[Row]) -> Churn | None:
         else:
             worker = numbers.pop(name)
             heapq.heappush(freed, worker)
-        changes.append(Change((at_ms - rows[0].at_ms) / 1000, joins, worker))
+        changes.append(Change((at_ms - events[0].at_ms) / 1000, joins, worker))
         if not 0 < len(numbers) <= MOST_MACHINES:
             problem = f"has more than {MOST_MACHINES:,} machines at once"
             if not numbers:
@@ -103,97 +97,83 @@ def _number_machines(rows: list[Row]) -> Churn | None:
         return None
     later = (k for k, each in enumerate(changes) if each.at_s or not each.joins)
     first = next(later, len(changes))
-    names = tuple(row.name for row in rows)
+    names = tuple(each.name for each in events)
     return Churn(first, len(numbers) + len(freed), tuple(changes[first:]), names)
 
 
-def _rows(text: str, notes: Notes) -> Iterator[Row]:
-    records = [*_records(text, notes)]
-    start = next((k for k, each in enumerate(records) if _find_event(each.cells) >= 0), None)
+def _read_events(grid: Grid, notes: Notes) -> Iterator[_Event]:
+    rows = grid.filled
+    start = next((k for k, row in enumerate(rows) if _find_event(row) is not None), None)
     if start is None:
         return
-    for title in records[: max(0, start - 1)]:
-        notes.add("lines above the header, which were ignored", title.line)
-    sample = records[start].cells
-    header = records[start - 1].cells if start else []
-    if header and header[0] and _as_number(header[0]) >= 0 and header != ["0", "1", "2"]:
-        start -= 1  # a row with an unknown event, and not pandas' default header
-        header = []
-    width = max(3, len(header), len(sample))
-    if len(sample) == len(header) + 1 and sample[-1]:  # R has no cell above its index
-        header = ["", *header]
-    titles = _padded(header, width)
-    sample = _padded(sample, width)
-    time, event, name = _find_columns(titles, sample, notes)
+    first = rows[start]
+    while start and _is_other_event(rows[start - 1]):
+        start -= 1
+    header = rows[start - 1].cells if start else []
+    for title in [*grid.titles, *rows[: max(0, start - 1)]]:
+        notes.add(TITLES, title.line)
+    titles = header
+    if len(first.cells) == len(header) + 1 and first.cells[-1]:  # R has no cell above its index
+        titles = ["", *header]
+    width = max(3, len(titles), len(first.cells))
+    titles = titles + [""] * (width - len(titles))
+    time, event, name = _find_columns(titles, first, notes)
     unit = unit_in(titles[time])
-    if unit is None and titles[time].isalpha() and _as_number(sample[time]) >= 0:
+    if unit is None and titles[time].isalpha() and number(first.cell(time)) is not None:
         notes.add("times without a unit, read as milliseconds. For seconds, call them time_s")
-    for line, cells, written in records[start:]:
-        if cells == header:
+    for row in rows[start:]:
+        if row.cells == header:
             continue
-        cells = _padded(cells, width)
-        if THOUSANDS.fullmatch(cells[time]) and (unit is None or "," in cells[time]):
-            notes.add("times such as 30.000, read as 30 and not as 30000", line)
-        at_ms = _as_ms(cells[time], unit)
-        is_event = cells[event].lower() in EVENTS and cells[name] and not any(cells[width:])
-        if not (is_event and 0 <= at_ms < math.inf):
-            raise BadLine(line, f"is no event: {written[:60]!r}", FORMAT)
-        yield Row(at_ms, cells[event].lower() == "add", cells[name], line)
+        at_ms = _as_ms(row.cell(time), unit)
+        checks = [
+            (time, 0 <= at_ms < math.inf, "a time"),
+            (event, row.cell(event).lower() in EVENTS, "add or remove"),
+            (name, bool(row.cell(name)), "a name"),
+            (width, not any(row.cells[width:]), "the end of the row"),
+        ]
+        for column, is_valid, expected in checks:
+            if not is_valid:
+                what = f"has {row.cell(column)[:60]!r} in place of {expected}"
+                raise BadLine(row.line, what, FORMAT, grid.left + column + 1)
+        yield _Event(at_ms, row.cell(event).lower() == "add", row.cell(name), row.line)
 
 
-def _records(text: str, notes: Notes) -> Iterator[Record]:
-    """Yield the lines that are no comments. Each may have its own delimiter, or spaces."""
-    for number, line in numbered_lines(text.split("\n"), notes):
-        bare = QUOTED.sub("x", line)
-        delimiter = next((each for each in ";\t,|" if each in bare), "")
-        cells = line.split()
-        if delimiter:
-            cells = Splitter(delimiter, notes, is_spaced=True).split(number, line, iter(())).cells
-        cells = [cell.strip(" \"'") for cell in cells]
-        if any(cells) and not (cells[0].startswith("#") or DECLARATION.match(line)):
-            yield Record(number, cells, line)
+def _find_event(row: Row) -> int | None:
+    return next((k for k, cell in enumerate(row.cells) if cell.lower() in EVENTS), None)
 
 
-def _padded(cells: list[str], width: int) -> list[str]:
-    return cells + [""] * (width - len(cells))
+def _is_other_event(row: Row) -> bool:
+    """Return whether a row has a time, and so is no header, except for pandas' default one."""
+    has_time = any(_as_ms(cell, None) >= 0 for cell in row.cells)
+    filled = [cell for cell in row.cells if cell]
+    return has_time and len(filled) > 2 and filled != ["0", "1", "2"]
 
 
-def _find_event(cells: list[str]) -> int:
-    return next((k for k, cell in enumerate(cells) if cell.lower() in EVENTS), -1)
-
-
-def _find_columns(titles: list[str], sample: list[str], notes: Notes) -> tuple[int, int, int]:
+def _find_columns(titles: list[str], first: Row, notes: Notes) -> tuple[int, int, int]:
     """Return the columns of time, event and name: by their titles, or else next to the event."""
-    event = _find_event(sample)
-    others = [*range(event - 1, -1, -1), *range(event + 1, len(sample))]
+    event = _find_event(first) or 0
+    others = [*range(event - 1, -1, -1), *range(event + 1, len(titles))]
 
     def has_title(k: int, known: set[str]) -> bool:
         return not known.isdisjoint(words_in(titles[k]))
 
     def is_time(k: int) -> tuple[bool, bool]:
-        return has_title(k, TIMES | {*UNITS_MS}), _as_ms(sample[k], None) >= 0
+        return has_title(k, TIMES | {*UNITS_MS}), _as_ms(first.cell(k), None) >= 0
 
     time = max(others, key=is_time)
     others.remove(time)
-    name = max(others, key=lambda k: (has_title(k, NAMES), bool(sample[k]), k > event))
+    name = max(others, key=lambda k: (has_title(k, NAMES), bool(first.cell(k)), k > event))
     for k in others:
-        is_index = k == 0 and UNNAMED.fullmatch(column_name(titles[k]))
-        if k != name and sample[k] and not is_index:
+        is_index = k == 0 and not column_name(titles[k])
+        if k != name and first.cell(k) and not is_index:
             notes.add(f"the column {titles[k] or k + 1!r}, which was ignored")
     return time, event, name
 
 
-def _as_number(cell: str) -> float:
-    try:
-        return float(cell.replace(",", "."))
-    except ValueError:
-        return math.nan
-
-
 def _as_ms(cell: str, unit: str | None) -> float:
     """Return a number or a date in milliseconds; NaN for anything else."""
-    if not math.isnan(number := _as_number(cell)):
-        return number * UNITS_MS[unit or "ms"]
+    if (value := number(cell)) is not None:
+        return value * UNITS_MS[unit or "ms"]
     try:
         moment = datetime.fromisoformat(cell)
     except ValueError:

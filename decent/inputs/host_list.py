@@ -9,31 +9,40 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from decent.errors import ConfigError, InputWarning
 from decent.files import limits, text_files
-from decent.inputs.tables.delimited import DECLARATION, Table
-from decent.inputs.tables.lines import numbered_lines
-from decent.inputs.tables.notes import BadLine, Notes
-from decent.inputs.tables.records import Splitter
-from decent.inputs.tables.values import column_name
+from decent.inputs.tables.grid import TITLES, read_grid
+from decent.inputs.tables.notes import BadLine, Notes, reporting
+from decent.inputs.tables.rows import DELIMITERS, Row
+from decent.inputs.tables.values import ERROR, NUMBER, TOTALS, column_name
 
 MAX_BYTES = limits.MIB
-HEADINGS = ("host", "hosts", "hostname", "hostnames", "host_name", "address", "ip", "ip_address")
+HEADINGS = (
+    "host",
+    "hosts",
+    "hostname",
+    "hostnames",
+    "host_name",
+    "address",
+    "ip",
+    "ip_address",
+    "machines",
+    "nodes",
+)
 """names of the column with the hosts that no machine is likely to have"""
 NAMES = (*HEADINGS, "name", "machine", "node", "server")
 COUNTS = ("workers", "worker", "num_workers", "slots", "processes", "count", "n", "gpus")
 """names of the column with the numbers of workers; the first that a table has counts"""
-HOST = re.compile(r"""((?!-|\d+(?::|$))[^\s:,;|`*="'\[\]]+)(?::0*([1-9]\d{0,5})(?:\.0+)?)?""")
+HOST = re.compile(r"""((?!-)[^\s:,;|`*#="'\[\]]+)(?::0*([1-9]\d{0,5})(?:\.0+)?)?""")
 IPV6 = re.compile(r"::|(?:[0-9a-f]{1,4}:){7}", re.IGNORECASE)
 SECTION = re.compile(r"\[[^]]*]")
 """the name of a group of hosts, as in Ansible's files"""
 COUNT = re.compile(r"\d+(?:\.0+)?")
 """pandas writes 2.0 in a column with gaps"""
-TOTALS = ("total", "sum")
 MOST_WORKERS = 999
 """on one host; a larger number is taken for a port"""
 SSH_PORTS = (22, 222, 443)
@@ -71,103 +80,91 @@ def _parse_host(entry: str, source: str) -> Host:
             remedy="write the host's name or its IPv4 address",
         )
     found = HOST.fullmatch(entry)
-    if found is None:
+    if found is None or NUMBER.fullmatch(found[1]):
         raise ConfigError(f"{source}: {entry!r} is not a host", remedy=FORMS)
     host = Host(found[1], int(found[2] or 1))
     doubt = f"{source}: {entry!r} asks for {host.workers} workers, which looks like a port"
     if host.workers > MOST_WORKERS:
         raise ConfigError(doubt, remedy=PORT_ADVICE)
     if host.workers in SSH_PORTS:
-        _warn(f"{doubt}. If it is one, {PORT_ADVICE}")
+        warnings.warn(f"{doubt}. If it is one, {PORT_ADVICE}", InputWarning, stacklevel=1)
     return host
 
 
 def _read_file(path: Path, source: str) -> list[Host]:
     with limits.naming(source):
-        lines = [*map(_without_comment, text_files.read(path, MAX_BYTES).split("\n"))]
-    notes = Notes()
-    try:
-        read = _entries_in_table if any(map(_is_header, lines)) else _entries_in_list
-        entries = [*read(lines, notes)]
-    except BadLine as error:
-        raise ConfigError(f"{source}: {error}", remedy=error.remedy) from None
-    if not entries:
-        raise ConfigError(f"{source}: the file has no hosts", remedy=FORMS)
+        text = "\n".join(map(_plain_line, text_files.read(path, MAX_BYTES).split("\n")))
     hosts: list[Host] = []
     seen = set[str]()
-    workers = 0
-    for line, entry in entries:
-        host = _parse_host(entry, f"{source}, line {line}")
-        if host.name in seen and ":" in entry:  # schedulers repeat a bare name for each worker
-            notes.add("repeated hosts, whose workers were added up", line)
-        seen.add(host.name)
-        if host.name.lower() in TOTALS and host.workers == workers:
-            notes.add("a row with the total, which was ignored", line)
-        else:
-            hosts.append(host)
-            workers += host.workers
-    if notes.counts:
-        _warn(f"{source} has {notes.describe()}")
+    with reporting(source, ConfigError) as notes:
+        grid = read_grid(text, notes, delimiter=max(DELIMITERS, key=text.count))
+        rows = [*grid.titles, *grid.filled]
+        has_header = any(map(_is_header, grid.filled))
+        entries = _entries_in_table if has_header else _entries_in_list
+        for line, entry in entries(rows, notes):
+            host = _parse_host(entry, f"{source}, line {line}")
+            if host.name in seen and ":" in entry:  # schedulers repeat a bare name for each worker
+                notes.add("repeated hosts, whose workers were added up", line)
+            seen.add(host.name)
+            if host.name.lower() in TOTALS and host.workers == sum(each.workers for each in hosts):
+                notes.add("a row with the total, which was ignored", line)
+            else:
+                hosts.append(host)
+        if not hosts:
+            raise ConfigError(f"{source}: the file has no hosts", remedy=FORMS)
     return hosts
 
 
-def _without_comment(line: str) -> str:
-    """Return a line without its comment; "" if it only names a group of hosts."""
-    line = line.partition("#")[0].rstrip(" ")
+def _plain_line(line: str) -> str:
+    """Return a line without its comment, and with :2 for MPI's slots=2; "" if it names a group."""
+    line = re.sub(rf"(?!{ERROR.pattern})#.*|\smax[_-]slots\s*=\s*\d+", "", line)
+    line = re.sub(r"(?<!\s)\s++slots\s*=\s*", ":", line)
     return "" if SECTION.fullmatch(line.strip()) and not IPV6.search(line) else line
 
 
-def _is_header(line: str) -> bool:
-    """Return whether a line names columns. A machine may be called "server" or "node" too."""
-    names = {column_name(cell) for cell in re.split(r"[,;\t|]", line)}
+def _is_header(row: Row) -> bool:
+    """Return whether a row names columns. A machine may be called "server" or "node" too."""
+    names = {*map(column_name, row.cells)}
     if any(map(COUNT.fullmatch, names)):
         return False
     return bool(names & {*HEADINGS} or (names & {*NAMES} and names & {*COUNTS}))
 
 
-def _entries_in_table(lines: Sequence[str], notes: Notes) -> Iterator[tuple[int, str]]:
+def _entries_in_table(rows: list[Row], notes: Notes) -> Iterator[tuple[int, str]]:
     """Yield HOST or HOST:WORKERS for each row of a table with a header, with its line."""
-    table = Table(lines, (*NAMES, *COUNTS), notes)
-    name = next((each for each in NAMES if each in table.columns), None)
-    count = next((each for each in COUNTS if each in table.columns), "")
-    if name is None:
-        raise BadLine(1, "does not name the columns", "begin the file with host,workers")
-    for line in table.titles:
-        notes.add("lines above the header, which were ignored", line)
-    for column in table.columns:
-        if column not in (name, count, ""):
-            notes.add(f"the column {column!r}, which was ignored")
-    table.takes_rest = False
-    for line, cells, is_too_long in table:
-        if is_too_long:
-            raise BadLine(line, "has more cells than the header", "write the columns host,workers")
-        workers = cells.get(count, "").strip()
-        if count and not workers:
-            notes.add("hosts without a number of workers, which get one", line)
-        yield line, cells[name].strip() + (f":{workers}" if workers else "")
+    names: list[str] = []
+    for row in rows:
+        if _is_header(row):
+            names = [*map(column_name, row.cells)]
+            host = next(names.index(each) for each in NAMES if each in names)
+            count = next((names.index(each) for each in COUNTS if each in names), len(names))
+            for k, name in enumerate(names):
+                if name and k not in (host, count):
+                    notes.add(f"the column {name!r}, which was ignored")
+        elif not names:
+            notes.add(TITLES, row.line)
+        elif any(row.cells[len(names) :]):
+            raise BadLine(row.line, "has more cells than the header", "write host,workers")
+        elif row.cell(count):
+            yield row.line, f"{row.cell(host)}:{row.cell(count)}"
+        else:
+            if count < len(names):
+                notes.add("hosts without a number of workers, which get one", row.line)
+            yield row.line, row.cell(host)
 
 
-def _entries_in_list(lines: Sequence[str], notes: Notes) -> Iterator[tuple[int, str]]:
+def _entries_in_list(rows: list[Row], notes: Notes) -> Iterator[tuple[int, str]]:
     """Yield HOST or HOST:WORKERS for each host in a file without a header, with its line."""
-    rows = []
-    for number, line in numbered_lines(lines, notes):
-        if DECLARATION.match(line):
-            continue
-        line = re.sub(r"\s+max[_-]slots\s*=\s*\d+", "", line)
-        line = re.sub(r"\s+slots\s*=\s*", ":", line.strip())
-        splitter = Splitter(max(",;\t", key=line.count), notes, is_spaced=True)
-        cells = [cell for cell in splitter.split(number, line, iter(())).cells if cell]
-        if cells:
-            rows.append((number, cells))
-    has_counts = [len(cells) > 1 and bool(COUNT.fullmatch(cells[-1])) for _, cells in rows]
-    for (number, cells), has_count in zip(rows, has_counts, strict=True):
-        if has_count:
+    filled = {row.line: [cell for cell in row.cells if cell] for row in rows}
+    counted = {line for line, cells in filled.items() if cells[1:] and COUNT.fullmatch(cells[-1])}
+    for line, cells in filled.items():
+        if line in counted:
             cells = [*cells[:-2], ":".join(cells[-2:])]
-        elif len(cells) > 1 and ":" not in cells[-1] and any(has_counts):
+        elif counted and len(cells) > 1 and ":" not in cells[-1]:
             what = f"has {cells[-1]!r} where other lines have the number of workers"
-            raise BadLine(number, what, "write a number, or call the columns host,workers")
-        yield from ((number, cell) for cell in cells)
-
-
-def _warn(message: str) -> None:
-    warnings.warn(message, InputWarning, stacklevel=2)
+            raise BadLine(
+                line, what, "write a number, or call the columns host,workers", len(cells)
+            )
+        elif counted and line < min(counted) and ":" not in cells[0]:
+            notes.add(f"{cells[0]!r} above the table, which was read as a host", line)
+        yield from ((line, cell) for cell in cells)

@@ -82,7 +82,7 @@ def load(path_or_name: str | Path) -> Topology:
     which names the file.
     """
     path = finder.find_file("topology", path_or_name, "topologies", TopologyError)
-    suffix = path.suffix.lower()
+    suffix = text_files.uncompressed_name(path).suffix.lower()
     if suffix not in (*READERS, *table_files.SUFFIXES):
         raise TopologyError(
             f"{path} is not a topology file: its name has to end in one of "
@@ -92,9 +92,9 @@ def load(path_or_name: str | Path) -> Topology:
     kind, read = READERS.get(suffix, ("an edge list or a matrix", None))
     try:
         if read is None:
-            limits.check_file_size(path, MAX_TABLE_BYTES)
-            return from_networkx(table_files.read(path))
-        data = limits.read_bytes(path, MAX_BYTES)
+            data = text_files.read_bytes(path, MAX_TABLE_BYTES)
+            return from_networkx(table_files.read(path, data))
+        data = text_files.read_bytes(path, MAX_BYTES)
         return from_toml(data) if suffix == ".toml" else read(data, latencies_by_name(path))
     except OSError as error:
         raise TopologyError(f"{path}: {error.strerror}", remedy="check the path") from None

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from decent.compat.topology import UNITS as FORMAT_1
 from decent.errors import InputWarning
 from decent.inputs.tables.units import unit_in
-from decent.topology.tables.cells import number
+from decent.inputs.tables.values import number
 from decent.topology.tables.latencies import Latencies, find_column
 
 if TYPE_CHECKING:

@@ -165,16 +165,9 @@ def test_a_trace_is_read_as_pandas_writes_it(
     assert ["'zone', which was ignored" in str(each.message) for each in said] == [True] * has_zone
 
 
-@pytest.mark.parametrize(
-    ("text", "warning"),
-    [
-        ("time,event,name\n0,add,a\n30,add,b", "as milliseconds"),
-        ("0;add;a\n30.000;add;b", "as 30 "),
-    ],
-)
-def test_an_assumed_unit_is_named(tmp_path: Path, text: str, warning: str) -> None:
-    (tmp_path / "trace.csv").write_text(text)
-    with pytest.warns(UserWarning, match=warning):
+def test_an_assumed_unit_is_named(tmp_path: Path) -> None:
+    (tmp_path / "trace.csv").write_text("time,event,name\n0,add,a\n30,add,b")
+    with pytest.warns(UserWarning, match="as milliseconds"):
         assert read_churn(tmp_path / "trace.csv").changes == (Change(0.03, True, 1),)
 
 
@@ -183,12 +176,13 @@ def test_an_assumed_unit_is_named(tmp_path: Path, text: str, warning: str) -> No
     [
         (None, "trace.csv"),
         ("", "has no machine"),
-        ("0,add,a\n5,reboot,a", "line 2 is no event"),
-        ("soon,add,a", "line 1 is no event"),
+        ("0,add,a\n5,reboot,a", "line 2, column 2, has 'reboot'"),
+        ("0;add;a\n30.000;add;b", "line 2, column 1, has 30.000, which may be"),
+        ("soon,add,a", "line 1, column 1, has 'soon'"),
         ("0,add,a\n5,add,a", "line 2 adds 'a' again"),
         ("0,add,a\n5,remove,b", "line 2 removes 'b', which is not there"),
         ("0,add,a\n5,remove,a", "line 2 removes the last machine"),
-        ("5,reboot,a\n6,add,a", "line 1 is no event"),
+        ("5,reboot,a\n6,add,a", "line 1, column 2, has 'reboot'"),
         ('0,add,"a\n5,add,b', "line 1 opens a quote"),
         ('{"data": [1, 2, 0]}', "has no machine that is added"),
         pytest.param("".join(f"0,add,{k}\n" for k in range(200_000)), "65,535", id="too many"),

@@ -13,9 +13,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from decent.errors import TaskError
-from decent.inputs.tables.delimited import TOO_LONG, Table
-from decent.inputs.tables.json_lines import read_json_lines
+from decent.inputs.tables.named import TOO_LONG, Table
 from decent.inputs.tables.notes import BadLine, Notes
+from decent.inputs.tables.rows import read_json_lines
 from decent.inputs.tables.values import as_structure, column_name, is_blank
 
 FILES = ("metadata.jsonl", "metadata.csv")
@@ -103,7 +103,7 @@ def _parse_csv(text: str, notes: Notes) -> Iterator[tuple[int, Row]]:
     """Yield each row with its line."""
     if not text.strip():
         return
-    table = Table(text.split("\n"), NAMES, notes)
+    table = Table(text.split("\n"), NAMES, notes, strip=True)
     if not any(name in table.columns for name in NAMES):
         raise ValueError(f"there is no column {NAME}")
     captions = find_captions(table.columns)

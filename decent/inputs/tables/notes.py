@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import warnings
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+
+from decent.errors import InputError, InputWarning
 
 SHOWN = 12
 """the most notes that a message lists"""
 
 
 class BadLine(ValueError):
-    """A table cannot be read beyond a line. The caller adds the name of the file."""
+    """A table cannot be read at a line, or at one `column` of it, given by its name or number."""
 
-    def __init__(self, line: int, what: str, remedy: str) -> None:
-        super().__init__(f"line {line} {what}" if line else f"a row {what}")
+    def __init__(self, line: int, what: str, remedy: str, column: str | int = "") -> None:
+        place = f"line {line}" if line else "a row"
+        super().__init__(f"{place}, column {column!r}, {what}" if column else f"{place} {what}")
         self.remedy = remedy
 
 
@@ -47,3 +53,15 @@ class Notes:
         if len(self.counts) > SHOWN:
             shown.append(f"and {len(self.counts) - SHOWN} more")
         return ", ".join(shown)
+
+
+@contextmanager
+def reporting(file: object, kind: type[InputError]) -> Iterator[Notes]:
+    """Give the block notes, and warn of them at its end. Re-raise BadLine as `kind`."""
+    notes = Notes()
+    try:
+        yield notes
+    except BadLine as error:
+        raise kind(f"{file}: {error}", remedy=error.remedy) from None
+    if notes.counts:
+        warnings.warn(f"{file} has {notes.describe()}", InputWarning, stacklevel=1)

@@ -28,9 +28,9 @@ from decent.errors import TaskError
 from decent.extras import import_extra
 from decent.files import text_files
 from decent.files.text_files import Opener
-from decent.inputs.tables.delimited import TOO_LONG, Table
-from decent.inputs.tables.json_lines import NOT_JSON, read_json_lines
+from decent.inputs.tables.named import TOO_LONG, Table
 from decent.inputs.tables.notes import BadLine, Notes
+from decent.inputs.tables.rows import NOT_JSON, read_json_lines
 
 Row = dict[str, Any]
 Problems = Counter[str]

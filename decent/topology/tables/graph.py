@@ -8,14 +8,33 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from decent.errors import TopologyError
+from decent.inputs.tables.values import GAPS, number
 
 if TYPE_CHECKING:
     import networkx
 
+FORMS = (
+    "write two names and an optional weight on each line, or a square matrix; the name of an "
+    "adjacency list has to end in .adjlist"
+)
 Attributes = dict[str, float | bool]
 """the weight of an edge and the properties of its link, by their keys in topology files"""
 NUMBERED = re.compile(r"[-\d(), ]+")
 """a name that is a whole number or a tuple of such"""
+
+
+def is_name(cell: str) -> bool:
+    """Return whether a cell can name a worker: it is neither blank nor a fraction."""
+    value = number(cell)
+    return bool(cell) if value is None else value.is_integer()
+
+
+def name(cell: str) -> str:
+    """Return the name in a cell, so that 1, 1.0 and 1e+00 are the same worker."""
+    value = number(cell)
+    if value is None or not value.is_integer() or cell.isalpha():
+        return cell
+    return str(int(cell) if cell.isdecimal() else int(value))
 
 
 @dataclass
@@ -53,7 +72,7 @@ class FileGraph:
             self.edges[a, b] = attributes
 
     def all_notes(self) -> list[str]:
-        """Return the notes, with one on self-loops and one on names that look alike."""
+        """Return the notes, with those on self-loops, and on names that may be mistakes."""
         notes = [*self.notes]
         if self.loops:
             more = f" and {len(self.loops) - 1} more" if len(self.loops) > 1 else ""
@@ -61,9 +80,13 @@ class FileGraph:
                 f"self-loops, or a matrix's diagonal, are ignored (worker {self.loops[0]}{more}): "
                 "weights are relative rates of exchanges between two workers"
             )
+        words = [name for name in self.workers if not NUMBERED.fullmatch(name)]
+        if odd := [name for name in words if name in GAPS or 2 * len(words) < len(self.workers)]:
+            notes.append(f"{odd[0]!r} is read as the name of a worker, but is unlike the others")
         spellings: dict[str, str] = {}
         for name in self.workers:
-            other = spellings.setdefault(unicodedata.normalize("NFKC", name).casefold(), name)
+            plain = unicodedata.normalize("NFKC", name).casefold().strip(" .,;:!?'")
+            other = spellings.setdefault(plain, name)
             if other != name:
                 notes.append(f"{other!r} and {name!r} are two workers. For one, spell them alike")
                 break

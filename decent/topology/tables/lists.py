@@ -7,9 +7,12 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from decent.errors import TopologyError
+from decent.inputs.tables.grid import Grid
+from decent.inputs.tables.notes import BadLine
+from decent.inputs.tables.rows import Row
+from decent.inputs.tables.values import is_word, number
 from decent.topology.edges import LINK_KEYS
-from decent.topology.tables.cells import FORMS, Row, Table, is_name, is_word, name, number
-from decent.topology.tables.graph import Attributes, FileGraph
+from decent.topology.tables.graph import FORMS, Attributes, FileGraph, is_name, name
 from decent.topology.tables.latencies import Latencies, find_column
 
 ENDS = (("source", "target"), ("from", "to"), ("src", "dst"))
@@ -32,12 +35,21 @@ class _Columns(NamedTuple):
     rows: list[Row]
 
 
-def has_header(table: Table) -> bool:
+def has_header(table: Grid) -> bool:
     """Return whether the table has a header such as "source, target", or pandas' default one."""
     return (_find_named_ends(table) or _find_default_header(table)) is not None
 
 
-def without_counts(table: Table) -> Table | None:
+def has_dictionaries(table: Grid) -> bool:
+    """Return whether rows end with the attributes of their edges, as networkx writes them."""
+    return any(map(_dictionary, table.rows))
+
+
+def _dictionary(row: Row) -> str:
+    return row.cells[-1] if row.cells and row.cells[-1].startswith("{") else ""
+
+
+def without_counts(table: Grid) -> Grid | None:
     """Return the edges below a first line that counts the workers, and perhaps the edges."""
     top, *rest = table.filled
     workers = {name(row.cell(column)) for row in rest for column in (0, 1)}
@@ -53,30 +65,34 @@ def without_counts(table: Table) -> Table | None:
     return replace(table, rows=rest) if is_count or are_counts else None
 
 
-def has_names_at_ends(table: Table) -> bool:
+def has_names_at_ends(table: Grid) -> bool:
     """Return whether each row has names in the columns where an edge list has them."""
     columns = _find_columns(table)
     ends = columns.first, columns.second
     return all(is_name(row.cell(column)) for row in columns.rows for column in ends)
 
 
-def is_plain_edge_list(table: Table) -> bool:
+def is_plain_edge_list(table: Grid) -> bool:
     """Return whether the table is an edge list without self-loops, repeats or weights of 0."""
     try:
         graph = read_edge_list(table)
-    except TopologyError:
+    except (TopologyError, BadLine):
         return False
     repeats = any((b, a) in graph.edges for a, b in graph.edges)
     weights = [number(row.cell(2)) for row in table.filled]
     return not (graph.loops or repeats or 0 in weights)
 
 
-def read_edge_list(table: Table, latencies: Latencies | None = None) -> FileGraph:
+def read_edge_list(table: Grid, latencies: Latencies | None = None) -> FileGraph:
     """Return the graph of a table with an edge in each row. Its numbers may be `latencies`."""
     header, first, second, rows = _find_columns(table)
     graph = FileGraph()
-    keys = [each for k, each in enumerate(header[: table.width]) if k not in (first, second)]
-    keys += dict(ATTRIBUTE.findall(rows[0].attributes or ""))
+    keys = [
+        each
+        for k, each in enumerate(header[: table.width - has_dictionaries(table)])
+        if k not in (first, second)
+    ]
+    keys += dict(ATTRIBUTE.findall(_dictionary(rows[0])))
     latency_key, latencies = find_column(keys, latencies)
     if latencies:
         graph.notes.append(latencies.note)
@@ -87,23 +103,30 @@ def read_edge_list(table: Table, latencies: Latencies | None = None) -> FileGrap
         )
     ignored: dict[str, None] = {}
     weighted = False
+    unweighted = 0  # the first line without a weight
     for row in rows:
+        cells = row.cells[:-1] if _dictionary(row) else row.cells
         a = row.cell(first)
         b = row.cell(second)
-        if not (is_name(a) and is_name(b)) or any(row.cells[len(header) :]):
-            raise TopologyError(
-                f"line {row.line} is not an edge, and the table, of {len(table.filled)} rows and "
-                f"{table.width} columns, is not a square matrix",
-                remedy=FORMS,
+        wrong = [k for k in (first, second) if not is_name(row.cell(k))]
+        wrong += [k for k in range(len(header), len(cells)) if cells[k]]
+        if wrong:
+            what = (
+                f"has {row.cell(wrong[0])[:40]!r}, so the row is not an edge, and the table, of "
+                f"{len(table.filled)} rows and {table.width} columns, is not a square matrix"
             )
-        values = dict(zip(header, row.cells, strict=False))
-        values.update(ATTRIBUTE.findall(row.attributes or ""))
+            raise BadLine(row.line, what, FORMS, table.left + wrong[0] + 1)
+        values = dict(zip(header, cells, strict=False))
+        values.update(ATTRIBUTE.findall(_dictionary(row)))
         if latencies:
             values["round_trip_ms"] = values.pop(latency_key, "")
         attributes = _read_attributes(row, values)
         if latencies and "round_trip_ms" in attributes:
             attributes["round_trip_ms"] = latencies.round_trip_ms(attributes["round_trip_ms"])
-        weighted = weighted or "weight" in attributes or "rate" in attributes
+        if "weight" in attributes or "rate" in attributes:
+            weighted = True
+        elif not _dictionary(row):
+            unweighted = unweighted or row.line
         for key in values.keys() - {*KEYS, header[first], header[second], "", "unnamed: 0"}:
             if number(values[key]) is not None:
                 ignored[key] = None
@@ -113,12 +136,14 @@ def read_edge_list(table: Table, latencies: Latencies | None = None) -> FileGrap
             f"all edges get the same rate, and {', '.join(sorted(ignored))} is ignored. To use "
             'numbers as relative rates, call them "weight"'
         )
+    if weighted and unweighted:
+        graph.notes.append(f"edges without a weight get 1 (first in line {unweighted})")
     return graph
 
 
 def _read_attributes(row: Row, values: dict[str, str]) -> Attributes:
     """Return those of an edge's `values` that a topology knows, as numbers."""
-    if row.attributes is not None and "}" not in row.attributes:
+    if _dictionary(row) and "}" not in _dictionary(row):
         raise TopologyError(f"line {row.line} has no closing brace", remedy="complete the line")
     attributes: Attributes = {}
     for key in KEYS:
@@ -127,21 +152,21 @@ def _read_attributes(row: Row, values: dict[str, str]) -> Attributes:
             continue
         value = number(cell)
         if value is None or value < 0:
-            raise TopologyError(
-                f"line {row.line}: the {key} {cell!r} is not a number of 0 or more",
-                remedy="correct it, or put names in quotes if they have spaces or commas",
+            remedy = "correct it, or put names in quotes if they have spaces or commas"
+            raise BadLine(
+                row.line, f"has {cell!r}, which is not a number of 0 or more", remedy, key
             )
         attributes[key] = bool(value) if key == "relayed" else value
     return attributes
 
 
-def _find_columns(table: Table) -> _Columns:
+def _find_columns(table: Grid) -> _Columns:
     """Return the columns that the header names; without one: two workers and a weight."""
     named = _find_named_ends(table) or _find_default_header(table)
     if named is not None:
         return named
     top, *rest = table.filled
-    if top.attributes is not None:
+    if _dictionary(top):
         return _Columns(["source", "target"], 0, 1, table.filled)
     first = 0 if top.cell(0) else 1  # pandas leaves the header of its index blank
     if rest and len(top.cells) > first + 1 and all(map(HEADING.fullmatch, top.cells[first:])):
@@ -152,13 +177,13 @@ def _find_columns(table: Table) -> _Columns:
     return _Columns(["source", "target", "weight"], 0, 1, table.filled)
 
 
-def _may_be_default_header(table: Table) -> bool:
+def _may_be_default_header(table: Grid) -> bool:
     """Return whether the first row counts the columns, as that of a data frame without names."""
     top, *rest = table.filled
-    return bool(table.delimiter and rest) and top.attributes is None and top.cells in COUNTED
+    return table.delimiter != " " and bool(rest) and top.cells in COUNTED
 
 
-def _find_default_header(table: Table) -> _Columns | None:
+def _find_default_header(table: Grid) -> _Columns | None:
     """Return the columns if the first row counts them, and cannot be an edge."""
     top, *rest = table.filled
     header = ["source", "target", "weight"]
@@ -172,7 +197,7 @@ def _find_default_header(table: Table) -> _Columns | None:
     return _Columns(header, 0, 1, rest) if is_apart or ("0", "1") in edges else None
 
 
-def _find_named_ends(table: Table) -> _Columns | None:
+def _find_named_ends(table: Grid) -> _Columns | None:
     """Return the columns if the first row or the comment above it has a pair of `ENDS`."""
     top, *rest = table.filled
     for cells, rows in ((top.cells, rest), (table.comment, table.filled)):
@@ -187,12 +212,12 @@ def _find_named_ends(table: Table) -> _Columns | None:
     return None
 
 
-def read_adjacency_list(table: Table) -> FileGraph:
+def read_adjacency_list(table: Grid) -> FileGraph:
     """Return the graph of a table whose rows have a worker, and then its neighbours."""
     graph = FileGraph(dict.fromkeys(name(row.cells[0]) for row in table.filled))
     for row in table.filled:
         worker, *neighbours = (name(cell) for cell in row.cells if cell)
-        if row.attributes is not None or not all(map(is_name, [row.cells[0], *neighbours])):
+        if _dictionary(row) or not all(map(is_name, [row.cells[0], *neighbours])):
             raise TopologyError(
                 f"line {row.line} is not a worker followed by its neighbours",
                 remedy="write a graph with weights as an edge list",

@@ -9,9 +9,12 @@ from functools import cached_property
 from statistics import fmean
 
 from decent.errors import TopologyError
+from decent.inputs.tables.grid import Grid
+from decent.inputs.tables.notes import BadLine
+from decent.inputs.tables.rows import Row
+from decent.inputs.tables.values import is_word, number
 from decent.topology.edges import Edge
-from decent.topology.tables.cells import FORMS, Row, Table, is_name, is_word, name, number
-from decent.topology.tables.graph import FileGraph
+from decent.topology.tables.graph import FORMS, FileGraph, is_name, name
 from decent.topology.tables.latencies import Latencies
 
 ZERO = ("", "-", "–")
@@ -37,9 +40,10 @@ class Matrix:
             for j, cell in enumerate(row.cells):
                 value = 0.0 if cell in ZERO else number(cell)
                 if value is None or (value < 0 and i != j):
-                    raise TopologyError(
-                        f"line {row.line}: the weight {cell!r} is not a number of 0 or more",
-                        remedy="give an adjacency matrix, with 0 where there is no edge",
+                    what = f"has {cell!r}, which is not a number of 0 or more"
+                    remedy = "give an adjacency matrix, with 0 where there is no edge"
+                    raise BadLine(
+                        row.line, what, remedy, self.names[j] if j < len(self.names) else ""
                     )
                 if value:
                     entries[i, j] = value
@@ -90,7 +94,7 @@ class Matrix:
         return graph
 
 
-def find_with_labels(table: Table) -> Matrix | None:
+def find_with_labels(table: Grid) -> Matrix | None:
     """Return the matrix if the first row and the first column have the same names."""
     top, *rest = table.filled
     header = top.cells
@@ -117,7 +121,7 @@ def find_with_labels(table: Table) -> Matrix | None:
     if len(header) == len(top.cells) and len(names) == 2 and not any(map(is_word, names)):
         return None  # three edges, the first without a weight
     matrix = Matrix(names, [by_name[each] for each in names])
-    if not table.delimiter:
+    if table.delimiter == " ":
         _check_row_lengths(matrix)
     if not top.cell(0) and _labels_may_be_weights(matrix, rest):
         doubt = "the first row and column may be the workers' numbers, or weights"
@@ -136,7 +140,7 @@ def _labels_may_be_weights(matrix: Matrix, rows: list[Row]) -> bool:
     return all((j, i) in matrix.entries for i, j in matrix.entries)
 
 
-def find_triangle_of_blanks(table: Table) -> Matrix | None:
+def find_triangle_of_blanks(table: Grid) -> Matrix | None:
     """Return a triangular matrix without names whose blank first row or column is no margin."""
     cells = [cell for row in table.rows for cell in row.cells]
     if bool(table.top) == bool(table.left) or any(map(is_word, cells)):
@@ -156,7 +160,7 @@ def find_triangle_of_blanks(table: Table) -> Matrix | None:
     return Matrix(_count(0, n), [Row(0, [])] * table.top + rows)
 
 
-def find_by_shape(table: Table) -> Matrix | None:
+def find_by_shape(table: Grid) -> Matrix | None:
     """Return the matrix if the table is square, but for names in the first row or column."""
     top, *rest = table.filled
     n = table.width
@@ -188,14 +192,14 @@ def find_by_shape(table: Table) -> Matrix | None:
     return matrix
 
 
-def _names_in_comment(table: Table) -> list[str] | None:
+def _names_in_comment(table: Grid) -> list[str] | None:
     """Return the names in a header of numpy.savetxt. Without delimiters it may be a sentence."""
-    if table.delimiter and len(table.comment) == table.width:
+    if table.delimiter != " " and len(table.comment) == table.width:
         return _as_names(table.comment)
     return None
 
 
-def _lacks_blank_rows(table: Table) -> bool:
+def _lacks_blank_rows(table: Grid) -> bool:
     """Return whether the rows below the header may be a triangle whose last rows are blank."""
     rows = table.rows[1:]
     upper = not any(any(row.cells[: i + 1]) for i, row in enumerate(rows))

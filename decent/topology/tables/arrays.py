@@ -1,19 +1,34 @@
-"""Read adjacency matrices in the formats of SciPy: Matrix Market and .npz."""
+"""Read adjacency matrices in the formats of SciPy and NumPy: Matrix Market, .npz and .npy."""
 
 from __future__ import annotations
 
 import io
 import zipfile
-from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from decent.errors import TopologyError
+from decent.inputs.tables.grid import Grid, from_rows
+from decent.inputs.tables.rows import Row
 from decent.topology.edges import MAX_EDGES, check_size
 from decent.topology.tables.graph import FileGraph
 from decent.topology.tables.latencies import Latencies
 
 BANNER = "%%MatrixMarket"
 ENTRY_BYTES = 24
+
+
+def read_npy(data: bytes) -> Grid:
+    """Return the table in a file of `numpy.save`. Pickled objects are never loaded."""
+    with TopologyError.about("not an array", remedy="save numbers or strings with numpy.save"):
+        array = np.lib.format.read_array(io.BytesIO(data), allow_pickle=False)
+    if array.ndim != 2 or array.dtype.kind not in "biufU" or not array.size:
+        raise TopologyError(
+            f"the array has shape {array.shape} and type {array.dtype}",
+            remedy="save a square matrix, or one row for each edge",
+        )
+    return from_rows([Row(line, [*map(str, each)]) for line, each in enumerate(array.tolist(), 1)])
 
 
 def read_matrix_market(text: str, latencies: Latencies | None) -> FileGraph:
@@ -25,14 +40,14 @@ def read_matrix_market(text: str, latencies: Latencies | None) -> FileGraph:
     return _as_graph(mmread(io.BytesIO(data)), latencies)
 
 
-def read_npz(path: Path, latencies: Latencies | None) -> FileGraph:
+def read_npz(data: bytes, latencies: Latencies | None) -> FileGraph:
     """Read a file of `scipy.sparse.save_npz`. Pickled objects are never loaded."""
     from scipy.sparse import load_npz
 
-    with zipfile.ZipFile(path) as archive:
+    with zipfile.ZipFile(io.BytesIO(data)) as archive:
         if sum(each.file_size for each in archive.infolist()) > ENTRY_BYTES * MAX_EDGES:
             raise TopologyError("the matrix is too large", remedy="use a graph with fewer edges")
-    matrix = load_npz(path)
+    matrix = load_npz(io.BytesIO(data))
     if hasattr(matrix, "check_format"):  # converting trusts its indices
         matrix.check_format(full_check=True)
     return _as_graph(matrix, latencies)

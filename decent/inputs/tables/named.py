@@ -6,34 +6,29 @@ above the header, empty rows, repeated headers and pandas' index are left out.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import NamedTuple
 
-from decent.inputs.tables.lines import numbered_lines
 from decent.inputs.tables.notes import BadLine, Notes
-from decent.inputs.tables.records import QUOTED, Record, Splitter
-from decent.inputs.tables.values import column_name
+from decent.inputs.tables.rows import (
+    DECLARATION,
+    DELIMITERS,
+    QUOTED,
+    Row,
+    numbered_lines,
+    split_rows,
+)
+from decent.inputs.tables.values import ALL_GAPS, GAPS, column_name
 
-DELIMITERS = ",;\t|"
 TITLE_LINES = 50
 """the number of lines in which the header is searched"""
 LONGEST_HEADER = 10_000
 """characters of a line that are searched for names of columns"""
-DECLARATION = re.compile(r'"?sep=(.)', re.IGNORECASE)
-"""a first line that tells Excel the delimiter"""
-UNNAMED = re.compile(r"(unnamed:_\d+(\.\d+)?)?")
-"""the name of a column that has none, also after pandas has read and saved it"""
-GAPS = frozenset(("nan", "NaN", "<NA>", "#N/A"))
-"""what pandas and spreadsheets write for a missing value"""
-MAYBE_GAPS = frozenset(("NA", "N/A", "n/a", "NULL", "null", "None", "\\N"))
-"""what other programs write for one, but people also write as text"""
-ALL_GAPS = GAPS | MAYBE_GAPS
 TOO_LONG = "rows with more cells than columns"
 
 
-class Row(NamedTuple):
+class NamedRow(NamedTuple):
     """The cells of a row by the names of their columns, and the number of its first line."""
 
     line: int
@@ -46,11 +41,16 @@ class Table:
     """The rows below the header in `lines`. Iterating over them may raise BadLine.
 
     `known` are names of columns, as `column_name` spells them. `delimiter` is used if the header
-    shows none.
+    shows none. Spaces around cells are removed with `strip`, or if the header has some.
     """
 
     def __init__(
-        self, lines: Iterable[str], known: Collection[str], notes: Notes, delimiter: str = ","
+        self,
+        lines: Iterable[str],
+        known: Collection[str],
+        notes: Notes,
+        delimiter: str = ",",
+        strip: bool = False,
     ) -> None:
         self._notes = notes
         numbered = numbered_lines(lines, notes)
@@ -59,25 +59,22 @@ class Table:
         start, delimiter = _find_header(texts, known, delimiter)
         self.titles = [number for number, line in top[:start] if _has_content(line)]
         """the numbers of the lines above the header that are not empty"""
-        self._splitter = Splitter(delimiter, notes, f"{delimiter} " in texts[start])
-        self._records = self._splitter.records(chain(top[start:], numbered))
+        self._delimiter = delimiter
+        self._is_spaced = f"{delimiter} " in texts[start]
+        rest = chain(top[start:], numbered)
+        self._rows = split_rows(rest, delimiter, notes, strip or self._is_spaced)
         self.columns: list[str] = []
         """the names of the columns; "" for one that has none"""
-        self._set_columns(next(self._records, Record(1, [], "")), known)
+        self._set_columns(next(self._rows, Row(1, [])), known)
         self.takes_rest = len(self.columns) == 1
         """whether the last column takes the rest of a row that has unquoted delimiters"""
 
-    def _set_columns(self, header: Record, known: Collection[str]) -> None:
-        names: dict[str, int] = {}
+    def _set_columns(self, header: Row, known: Collection[str]) -> None:
         self.columns = []
-        for name in map(column_name, header.cells):
-            if UNNAMED.fullmatch(name):
-                self.columns.append("")
-                continue
-            if name in names and name in known:
+        for place, name in enumerate(map(column_name, header.cells), 1):
+            if name in self.columns and name in known:
                 raise BadLine(header.line, f"names two columns {name!r}", "rename one of them")
-            names[name] = names.get(name, -1) + 1
-            self.columns.append(f"{name}.{names[name]}" if names[name] else name)
+            self.columns.append(f"{name}.{place}" if name and name in self.columns else name)
         self._width = len(self.columns)
         while self.columns and not self.columns[-1]:
             self.columns.pop()
@@ -85,27 +82,27 @@ class Table:
         self._first_cells = {cell.strip().lower() for cell in header.cells} | {*self._header}
         self._unnamed = [place for place, name in enumerate(self.columns) if not name]
 
-    def __iter__(self) -> Iterator[Row]:
-        for record in self._records:
-            cells = record.cells
+    def __iter__(self) -> Iterator[NamedRow]:
+        for row in self._rows:
+            cells = row.cells
             if not any(map(str.strip, cells)):
                 continue
             if self._is_header(cells):
-                self._notes.add("repeated headers, which were skipped", record.line)
-                self._set_columns(record, ())  # a joined file may have another order
+                self._notes.add("repeated headers, which were skipped", row.line)
+                self._set_columns(row, ())  # a joined file may have another order
                 continue
-            if "\n" in record.text and self._looks_like_rows(record.text):
-                self._notes.add("quotes around lines that look like rows of their own", record.line)
+            if "\n" in row.text and self._looks_like_rows(row.text):
+                self._notes.add("quotes around lines that look like rows of their own", row.line)
             is_too_long = False
             if len(cells) != len(self.columns):
-                cells, is_too_long = self._fit(record)
+                cells, is_too_long = self._fit(row)
             if not ALL_GAPS.isdisjoint(cells):
-                cells = [self._without_gap(cell, record.line) for cell in cells]
+                cells = [self._without_gap(cell, row.line) for cell in cells]
             named = dict(zip(self.columns, cells, strict=False))
             if self._unnamed:
-                self._check_unnamed(cells, record.line)
+                self._check_unnamed(cells, row.line)
                 del named[""]
-            yield Row(record.line, named, is_too_long)
+            yield NamedRow(row.line, named, is_too_long)
 
     def _is_header(self, cells: Sequence[str]) -> bool:
         if cells[0][:100].strip().lower() not in self._first_cells:
@@ -119,45 +116,43 @@ class Table:
 
         Two stray quotes cause that. Commas in sentences do not count: a space follows them.
         """
-        delimiter = self._splitter.delimiter
+        delimiter = self._delimiter
         for line in text.split("\n"):
             count = line.count(delimiter)
-            if delimiter != "\t" and not self._splitter.is_spaced:
+            if delimiter != "\t" and not self._is_spaced:
                 count -= line.count(f"{delimiter} ")
             if line and count != self._width - 1:
                 return False
         return self._width > 1
 
-    def _fit(self, record: Record) -> tuple[list[str], bool]:
+    def _fit(self, row: Row) -> tuple[list[str], bool]:
         """Return one cell for each column, and whether the row is too long for that."""
         width = len(self.columns)
-        cells = record.cells[:width]
-        further = record.cells[width:]
+        cells = row.cells[:width]
+        further = row.cells[width:]
         if len(cells) < width:
-            self._notes.add("rows with fewer cells than columns", record.line)
+            self._notes.add("rows with fewer cells than columns", row.line)
             return cells + [""] * (width - len(cells)), False
         if not any(map(str.strip, further)):
             return cells, False
-        is_too_long = any(map(str.strip, record.cells[self._width :]))
-        if self.takes_rest and (is_too_long or further[0].startswith(" ")):
-            rest = self._splitter.split(record.line, record.text, iter(()), width - 1).cells[-1]
-            if not (rest.lstrip().startswith('"') and cells[-1].strip()[:1] != '"'):
-                delimiter = self._splitter.delimiter
-                what = f"rows with an unquoted {delimiter!r}, read as part of {self.columns[-1]!r}"
-                self._notes.add(what, record.line)
-                return [*cells[:-1], rest.rstrip(delimiter).strip()], False
+        is_too_long = any(map(str.strip, row.cells[self._width :]))
+        *first, rest = row.text.split(self._delimiter, width - 1)
+        takes_rest = self.takes_rest and not any(each.count('"') % 2 for each in first)
+        if takes_rest and rest.lstrip().startswith('"'):
             is_too_long = False  # the quotes show where the last column ends
+        elif takes_rest and (is_too_long or f"{self._delimiter} " in rest):
+            what = f"rows with an unquoted {self._delimiter!r}, read as part of"
+            self._notes.add(f"{what} {self.columns[-1]!r}", row.line)
+            return [*cells[:-1], rest.rstrip(self._delimiter).strip()], False
         if not is_too_long:
-            self._note_unnamed(record.line)
+            self._note_unnamed(row.line)
         return cells, is_too_long
 
     def _without_gap(self, cell: str, line: int) -> str:
-        if cell in GAPS:
-            self._notes.add(f"cells with {cell}, which were read as empty", line)
-            return ""
-        if cell in MAYBE_GAPS:
-            self._notes.add(f"cells with {cell}, which were read as text", line)
-        return cell
+        if cell in ALL_GAPS:
+            meaning = "empty" if cell in GAPS else "text"
+            self._notes.add(f"cells with {cell}, which were read as {meaning}", line)
+        return "" if cell in GAPS else cell
 
     def _check_unnamed(self, cells: Sequence[str], line: int) -> None:
         """Note cells in columns without a name, unless they number the rows as pandas does."""
