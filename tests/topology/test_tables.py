@@ -33,6 +33,7 @@ def blanks(graph: nx.Graph, triangle: Callable[..., Any] = np.array) -> Any:
     return frame(graph).where(triangle(nx.to_numpy_array(graph)) > 0)
 
 
+MARKET = "%%MatrixMarket matrix coordinate"
 GERMAN = {"sep": ";", "decimal": ",", "encoding": "utf-8-sig", "lineterminator": "\r\n"}
 BARE = {"index": False, "header": False}
 NAMED: dict[str, Writer] = {
@@ -223,6 +224,9 @@ def test_what_is_ignored_is_named(tmp_path: Path, text: str, note: str, edges: i
         ("a b {'weight': 2\n", "closing brace"),
         ("a b nan\nb c 1\n", "line 1, column 'weight', has 'nan'"),
         ("a;b;1.000\nb;c;500\n", "fraction or 1000"),
+        (f"{MARKET} real symmetric\n2 2 1\n2 1 1,5\n", "line 3, column 3, has '1,5'"),
+        (f"{MARKET} real symmetric\n2 2 1\n2 1 nan\n", "line 3, column 3, has 'nan'"),
+        (f"{MARKET} integer symmetric\n2 2 1\n2 1 1.5\n", "line 3, column 3, has '1.5'"),
         ("a b\nc d\n", "not connected"),
     ],
 )

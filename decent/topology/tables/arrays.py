@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 import zipfile
 from typing import Any
 
@@ -10,6 +11,7 @@ import numpy as np
 
 from decent.errors import TopologyError
 from decent.inputs.tables.grid import Grid, from_rows
+from decent.inputs.tables.notes import BadLine
 from decent.inputs.tables.rows import Row
 from decent.topology.edges import MAX_EDGES, check_size
 from decent.topology.tables.graph import FileGraph
@@ -35,8 +37,16 @@ def read_matrix_market(text: str, latencies: Latencies | None) -> FileGraph:
     from scipy.io import mminfo, mmread
 
     data = (text.strip() + "\n").encode()
-    rows, _, entries, *_ = mminfo(io.BytesIO(data))
+    rows, _, entries, _, field, _ = mminfo(io.BytesIO(data))
     check_size(rows, entries // 2)
+    # SciPy reads as much of a cell as fits the field, so 1,5 would become 1.
+    pattern = r"[+-]?\d++" if field == "integer" else r"[+-]?[\d.]++(?:[eE][+-]?\d++)?"
+    cell = re.compile(pattern)
+    for line, content in enumerate(text.split("\n"), 1):
+        for column, each in enumerate(content.partition("%")[0].split(), 1):
+            if not cell.fullmatch(each):
+                what = f"has {each[:40]!r}, which is not a number of the type {field}"
+                raise BadLine(line, what, "correct it, or write the file with mmwrite", column)
     return _as_graph(mmread(io.BytesIO(data)), latencies)
 
 
