@@ -1,10 +1,8 @@
-"""Import optional packages, and check a model's path before they load it."""
+"""Check a model's path before an optional package loads it."""
 
 from __future__ import annotations
 
 from pathlib import Path
-
-from decent.extras import import_extra as import_extra
 
 
 def check_model_path(path: str) -> None:

@@ -27,7 +27,6 @@ from decent.integrations.lightning_callbacks import (
     EvaluationRecorder,
     move_behind_averaging,
     replace_averages,
-    skip_epochs,
 )
 from decent.runtime.training_process import gossip
 
@@ -89,7 +88,7 @@ class Gossip(EvaluationRecorder, Callback):
         loop.manual_optimization.optim_step_progress.total.completed = steps
         if self._planned < math.inf and trainer.num_training_batches < math.inf:
             in_epoch = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
-            skip_epochs(trainer, steps // in_epoch)
+            trainer.fit_loop.epoch_progress.increment_by(steps // in_epoch)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any

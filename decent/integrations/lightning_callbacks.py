@@ -38,16 +38,6 @@ class EvaluationRecorder:
         self.on_validation_end(trainer, pl_module)
 
 
-def skip_epochs(trainer: Any, epochs: int) -> None:
-    """Advance the Trainer's count of completed epochs by `epochs`."""
-    progress = trainer.fit_loop.epoch_progress
-    for _ in range(epochs):  # Lightning 2.4 has no `increment_by`
-        progress.increment_ready()
-        progress.increment_started()
-        progress.increment_processed()
-        progress.increment_completed()
-
-
 def _is_averaging(callback: Any) -> bool:
     return any(kind.__name__ in WEIGHT_AVERAGING for kind in type(callback).__mro__)
 

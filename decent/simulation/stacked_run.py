@@ -27,10 +27,7 @@ from decent.learning.trainer import torch_seed
 from decent.merge.joint import Joint, merge_vectors
 from decent.model.buffers import WeightedModel
 from decent.model.vector import Layout
-from decent.simulation.simulated_run import Costs as Costs
-from decent.simulation.simulated_run import SimulatedRun, evenly_spaced
-from decent.simulation.simulated_run import Watch as Watch
-from decent.simulation.simulated_run import jensen_shannon_divergence as jensen_shannon_divergence
+from decent.simulation.simulated_run import SimulatedRun, Watch, evenly_spaced
 
 RECORDS = 100
 """The points of a curve after its start, unless the user gives their number."""

@@ -5,12 +5,10 @@ from __future__ import annotations
 from decent.worker.checkpoint import CheckpointSpan, Tree, consistent_cut
 from decent.worker.codecs import Codec
 from decent.worker.context import Limits, LocalPeers
-from decent.worker.instrument import Instrument
 from decent.worker.ledger.ledger import Ledger
-from decent.worker.means.reduction import TreeAllReduce, spanning_tree, spanning_trees
-from decent.worker.pace import RateMeter, StepClock, UniformClock
+from decent.worker.means.reduction import TreeAllReduce, spanning_trees
+from decent.worker.pace import StepClock, UniformClock
 from decent.worker.setup import Driver, RunSettings
-from decent.worker.slots import Slots
 from decent.worker.wire.messages import Packet
 from decent.worker.worker import Worker
 
@@ -18,20 +16,16 @@ __all__ = [
     "CheckpointSpan",
     "Codec",
     "Driver",
-    "Instrument",
     "Ledger",
     "Limits",
     "LocalPeers",
     "Packet",
-    "RateMeter",
     "RunSettings",
-    "Slots",
     "StepClock",
     "Tree",
     "TreeAllReduce",
     "UniformClock",
     "Worker",
     "consistent_cut",
-    "spanning_tree",
     "spanning_trees",
 ]

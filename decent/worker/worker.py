@@ -39,8 +39,7 @@ from decent.worker.checkpoint import CheckpointCoordinator, CheckpointedComponen
 from decent.worker.contacts.history import ContactHistory
 from decent.worker.contacts.observer import Observer
 from decent.worker.contacts.ratio import RatioWait
-from decent.worker.means.reduction import TreeAllReduce
-from decent.worker.means.reductions import FIRST_MEAN
+from decent.worker.means.reduction import FIRST_MEAN, TreeAllReduce
 from decent.worker.memos import Memos
 from decent.worker.methods import make_method
 from decent.worker.methods.base import WorkerParts

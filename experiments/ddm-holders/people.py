@@ -22,7 +22,7 @@ from decent.experts.data import sources
 from decent.experts.model.ensemble import Ensemble
 from decent.experts.model.flow import Model
 from decent.experts.model.sampling import sample
-from decent.experts.training.evaluation import frechet_distance
+from decent.experts.training.quality import frechet_distance
 from decent.files.run_folder import RunFolder
 from decent.model.devices import torch_threads
 from decent.model.model_file import load_state

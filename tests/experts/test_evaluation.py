@@ -23,9 +23,8 @@ from decent.experts.training.evaluation import (
     PairedLoss,
     estimate_mean,
     evaluate,
-    frechet_distance,
 )
-from decent.experts.training.quality import BATCH, SampleQuality
+from decent.experts.training.quality import BATCH, SampleQuality, frechet_distance
 
 
 def mixture(seed: int = 0, components: int = 4) -> GaussianMixture:
@@ -105,11 +104,9 @@ def test_differences_of_paired_losses_have_a_small_error() -> None:
     assert torch.equal(PairedLoss(drawn(data, 4000), seed=3).x, paired.x)
 
 
-def test_times_are_stratified_and_losses_come_by_time() -> None:
+def test_times_are_stratified() -> None:
     paired = PairedLoss(torch.zeros(1000, 2), low=0, high=1)
     assert ((paired.t.sort().values * 1000).long() - torch.arange(1000)).abs().max() <= 1
-    by_time = paired.by_time(paired.t, 4)
-    assert by_time == pytest.approx([0.125, 0.375, 0.625, 0.875], abs=1e-3)
 
 
 def test_paired_losses_of_a_random_strategy_are_reproducible() -> None:

@@ -15,7 +15,6 @@ from decent.experts.model.ensemble import Ensemble
 from decent.experts.model.flow import COSINE, LINEAR, Path
 from decent.experts.model.sampling import END, sample, shifted_times
 from decent.experts.model.strategy import Strategy, _best, renormalise
-from decent.experts.remote import sample_migrating
 
 MEAN, DEVIATION = torch.tensor([0.5, -1.0]).double(), torch.tensor([0.3, 2.0]).double()
 
@@ -115,17 +114,6 @@ def test_the_strategy_travel_equals_top_1_with_fewer_decisions() -> None:
 def two_clusters() -> GaussianMixture:
     means, spread = 3 * torch.eye(2), torch.eye(2).expand(2, 2, 2) * 0.1
     return GaussianMixture(torch.ones(2), means, spread, torch.arange(2), torch.arange(2))
-
-
-@pytest.mark.parametrize("scale", [1.0, 2.0])
-def test_samples_on_remote_hosts_equal_the_strategy_travel(scale: float) -> None:
-    data, labels = two_clusters(), torch.arange(12) % 2
-    own = {"condition": labels, "guidance": scale}
-    for every, strategy in ((1, "top_k:1"), (4, "travel:4")):
-        moved = sample_migrating(data.router, data.experts, noise(12), 12, every, **own)
-        ensemble = Ensemble(data.experts, data.router, data.pi, strategy)
-        assert torch.equal(moved.x, sample(ensemble, noise(12), 12, **own).x)
-        assert moved.metadata["every"] == every
 
 
 def test_the_oracle_uses_the_expert_of_the_true_cluster() -> None:

@@ -14,7 +14,8 @@ from decent.dynamics import Acid
 from decent.schedule import Poisson
 from decent.testing import Network, cluster
 from decent.topology import Link, family
-from decent.worker import RateMeter, StepClock, UniformClock
+from decent.worker import StepClock, UniformClock
+from decent.worker.pace import RateMeter
 
 from .common import examples
 

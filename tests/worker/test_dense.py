@@ -19,12 +19,12 @@ from decent.observe.sooner import find_limits
 from decent.runtime.communicator.threads import LoopThreads
 from decent.schedule import stream
 from decent.testing import Cluster, kill, lose, rejoin, resume, step_faults
-from decent.worker import Slots, Worker
+from decent.worker import Worker
 from decent.worker.codes import dense
 from decent.worker.codes.common import UNIT, CommonModel
 from decent.worker.codes.dense import Changes
 from decent.worker.costs import Costs, run_here
-from decent.worker.slots import Array
+from decent.worker.slots import Array, Slots
 
 from .common import examples
 from .ledgers import Ledgers, as_written

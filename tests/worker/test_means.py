@@ -17,7 +17,7 @@ from decent.testing import Limits, Network, Pace, cluster, cut, fault_scripts, g
 from decent.topology import Link, family
 from decent.worker import Packet, Worker, codecs
 from decent.worker.means.intervals import MERGE_ERROR
-from decent.worker.means.reductions import FIRST_MEAN
+from decent.worker.means.reduction import FIRST_MEAN
 from decent.worker.wire import messages as m
 
 from .common import examples

@@ -13,9 +13,9 @@ from decent.observe.audit.balance import AuditReport, Finding, audit
 from decent.schedule import Poisson
 from decent.testing import Limits, Network, cluster
 from decent.topology import Link
-from decent.worker import Slots
 from decent.worker.ledger.entries import Merge
 from decent.worker.peers.peer import Peer
+from decent.worker.slots import Slots
 
 from .ledgers import DYNAMICS, LINE, Ledgers, as_written, balance_every, learner
 

@@ -27,7 +27,8 @@ from decent.testing import (
     pause,
 )
 from decent.topology import Link, Topology, family
-from decent.worker import Packet, Worker, spanning_tree
+from decent.worker import Packet, Worker
+from decent.worker.means.reduction import spanning_tree
 from decent.worker.wire import messages as m
 
 from .common import examples

@@ -14,8 +14,7 @@ from hypothesis.extra.numpy import arrays
 from decent.dynamics import Acid, Array, Dadao, Gossip, System
 from decent.errors import ModelError
 from decent.testing import systems
-from decent.worker import Slots
-from decent.worker.slots import BLOCK
+from decent.worker.slots import BLOCK, Slots
 
 from .common import examples
 

@@ -14,7 +14,7 @@ from typing import Any
 from decent.errors import TaskError
 from decent.experts.data.decoding import ImageFile
 from decent.experts.data.metadata import cell_as_caption, find_captions
-from decent.experts.extras import import_extra
+from decent.extras import import_extra
 
 PREFIX = "datasets:"
 OPTIONS = ("split", "text")

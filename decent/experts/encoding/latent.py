@@ -39,7 +39,7 @@ from torch import Tensor, nn
 
 from decent.errors import ConfigError, ModelError, TaskError
 from decent.experts.data.sources import Data, convert_to_data
-from decent.experts.extras import import_extra
+from decent.extras import import_extra
 from decent.inputs import finder, trust
 from decent.model.devices import best_device
 from decent.schedule import stream

@@ -28,13 +28,13 @@ from decent.experts.encoding import texts
 from decent.experts.export.card import ensemble_model_card
 from decent.experts.export.ordinary import write_ordinary_model
 from decent.experts.export.source import write_code
-from decent.experts.extras import import_extra
 from decent.experts.folder import manifest, store
 from decent.experts.folder.single import check_trained
 from decent.experts.folder.store import CONFIG, LATENT, ROUTER, WEIGHTS, NetworkRecord, Pipeline
 from decent.experts.model.diffusers import Diffusers
 from decent.experts.model.networks import BUILT_IN
 from decent.experts.model.records import Prediction
+from decent.extras import import_extra
 from decent.files.writing import write_atomic, write_json
 from decent.model.model_file import save_model
 

@@ -12,11 +12,11 @@ from typing import Any
 
 from decent.experts.encoding.autoencoder import Autoencoder
 from decent.experts.export.ordinary_card import ordinary_card
-from decent.experts.extras import import_extra
 from decent.experts.folder.store import Pipeline
 from decent.experts.model.conversion import VELOCITY_STEPS
 from decent.experts.model.diffusers import Diffusers
 from decent.experts.model.records import NetworkRecord
+from decent.extras import import_extra
 from decent.files.writing import write_atomic
 
 

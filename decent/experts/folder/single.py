@@ -8,7 +8,6 @@ from torch import nn
 
 from decent.errors import ModelError
 from decent.experts.folder import store
-from decent.experts.folder.store import as_velocity as as_velocity
 
 COMMANDS = {store.DENSE: "train --dense", store.STUDENT: "distil"}
 """the command of `decent experts` that trains each of them"""
@@ -22,7 +21,7 @@ def open_single_model(folder: Path, name: str, device: str = "cpu") -> nn.Module
     """
     check_trained(folder, name)
     module, record = store.load(folder / name, device)
-    return as_velocity(module, record.prediction)
+    return store.as_velocity(module, record.prediction)
 
 
 def check_trained(folder: Path, name: str) -> None:

@@ -36,8 +36,8 @@ import torch
 from torch import Tensor, nn
 
 from decent.errors import ModelError
-from decent.experts.extras import import_extra
 from decent.experts.model.flow import broadcast_times
+from decent.extras import import_extra
 
 VELOCITY_STEPS = 1000.0
 """timesteps between t = 0 and t = 1 of models that predict velocities"""

@@ -28,8 +28,8 @@ import torch
 from torch import Tensor, nn
 
 from decent.errors import ModelError
-from decent.experts.extras import import_extra
 from decent.experts.model.conversion import Conversion
+from decent.extras import import_extra
 
 PIXELS = 8
 """pixels that a latent stands for in each direction, for models that are told an image's size"""

@@ -11,7 +11,8 @@ from safetensors.torch import load_file
 from torch import nn
 
 from decent.errors import ConfigError
-from decent.experts.extras import check_model_path, import_extra
+from decent.experts.extras import check_model_path
+from decent.extras import import_extra
 
 PIPELINES = (
     "DDPMPipeline",

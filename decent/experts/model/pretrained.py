@@ -20,10 +20,11 @@ from safetensors.torch import save
 from torch import Tensor, nn
 
 from decent.errors import ConfigError
-from decent.experts.extras import check_model_path, import_extra
+from decent.experts.extras import check_model_path
 from decent.experts.model.diffusers import model_class
 from decent.experts.model.loading import load_any_variant
 from decent.experts.model.records import CONFIG, PRETRAINED, SOURCE, WEIGHTS
+from decent.extras import import_extra
 from decent.files.writing import read_json, write_atomic, write_json
 from decent.model.model_file import save_model
 

@@ -22,10 +22,10 @@ from safetensors import safe_open
 from safetensors.torch import load_file, save
 
 from decent.errors import InputWarning, ModelError
-from decent.experts.extras import import_extra
 from decent.experts.model.diffusers import ADAPTED, add_adapters
 from decent.experts.owners.base import BasePipeline, are_same_weights
 from decent.experts.owners.dora import scales_as_adapter, set_channel_scales
+from decent.extras import import_extra
 from decent.files.run_folder import DIFFUSERS_ADAPTER
 from decent.files.text_files import make_printable
 from decent.files.writing import read_stored, write_atomic, write_stored

@@ -32,7 +32,6 @@ from decent.experts.folder import store
 from decent.experts.model.records import NetworkRecord
 from decent.experts.remote import protocol
 from decent.experts.remote.caller import ExpertHost, RemoteExpert, RemoteExperts
-from decent.experts.remote.migrate import sample_migrating as sample_migrating
 from decent.files import keys
 from decent.inputs import toml
 from decent.transport.configured import is_local

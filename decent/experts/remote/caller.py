@@ -212,11 +212,6 @@ class RemoteExperts(list["RemoteExpert"]):
             self.start(host.watch())
             self.start(host.listen())
 
-    @property
-    def unavailable_hosts(self) -> dict[str, str]:
-        """The addresses of the hosts that are unavailable, each with the reason."""
-        return {host.address: host.problem for host in self.hosts if host.problem}
-
     def __enter__(self) -> Self:
         return self
 

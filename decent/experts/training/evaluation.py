@@ -33,7 +33,6 @@ from decent.experts.model.strategy import Trajectories, strategy
 from decent.experts.output.picture_grid import are_images
 from decent.experts.training.comparison import training_costs
 from decent.experts.training.quality import SampleQuality
-from decent.experts.training.quality import frechet_distance as frechet_distance
 from decent.experts.training.side_by_side import COLUMNS, ROWS, draw_panels, panels_as_png
 from decent.files.writing import write_atomic, write_stored
 from decent.schedule import stream
@@ -108,12 +107,6 @@ class PairedLoss:
                 answer = model(*inputs)
             losses.append((answer.to(self.u.device) - self.u[rows]).square().flatten(1).mean(1))
         return torch.cat(losses)
-
-    def by_time(self, losses: Tensor, bins: int = 10) -> list[float]:
-        """Return the mean of `losses` [N] in each of `bins` equal parts of [0, 1]; NaN where there
-        are none."""
-        part = (self.t * bins).long().clamp(max=bins - 1)
-        return [losses[part == i].mean().item() for i in range(bins)]
 
 
 def evaluate(

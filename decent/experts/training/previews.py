@@ -23,7 +23,7 @@ from decent.experts.encoding.latent import Latent
 from decent.experts.folder import preview_page, store
 from decent.experts.folder.partition import Partition, open_partition
 from decent.experts.folder.preview_page import IMAGES
-from decent.experts.folder.single import as_velocity
+from decent.experts.folder.store import as_velocity
 from decent.experts.model.flow import device_of
 from decent.experts.model.records import Prediction
 from decent.experts.model.sampling import sample

@@ -80,11 +80,6 @@ def dataset_bytes(data: Data) -> int:
     return sum(path.stat().st_size for path in find_files(data))
 
 
-def read_rows(path: Path, problems: Problems) -> Iterator[Row]:
-    """Yield the rows of a data file, and count unreadable entries in `problems`."""
-    return (row for _, row in RowReader(Notes(problems)).read(path))
-
-
 @dataclass
 class RowReader:
     """Reads the rows of a data set, skipping those for which `keep()` is false.

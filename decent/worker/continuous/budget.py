@@ -34,9 +34,8 @@ IDLE_LINK, IDLE_CORE = 0.25, 0.05
 BOUND_STEPS = 3
 """The user is told if the link or the processor needs more steps for one bit of each value."""
 ASSUMED = Costs()
-VALUE_S = ASSUMED.scan_s / SCAN_LOAD
 SENT_VALUE_S = ASSUMED.sparse_s / SPARSE_LOAD
-"""what a sparse round needs for each value, and each sent value, if costs are not measured"""
+"""what a sparse round needs for each sent value, if costs are not measured"""
 
 
 def shortest_round_s(values: int, workers: int, costs: Costs = ASSUMED) -> float:

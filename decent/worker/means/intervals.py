@@ -37,8 +37,8 @@ from decent.dynamics.outer import ANCHOR, MOMENTUM
 from decent.worker.codecs import Codec
 from decent.worker.means.changes import ModelChangeMonitor
 from decent.worker.means.encoding import Encoding
-from decent.worker.means.reduction import TreeAllReduce
-from decent.worker.means.reductions import FIRST_MEAN, AllReduceRounds
+from decent.worker.means.reduction import FIRST_MEAN, TreeAllReduce
+from decent.worker.means.reductions import AllReduceRounds
 from decent.worker.slots import Array, Slots, copy_in_slices
 from decent.worker.wire import messages as m
 

@@ -15,7 +15,6 @@ from decent.errors import DeclaredDead, ModelError, NoOtherWorker
 from decent.worker.context import Context
 from decent.worker.flow import ChunkStream
 from decent.worker.means.encoding import Encoding
-from decent.worker.means.reduction import FIRST_MEAN as FIRST_MEAN
 from decent.worker.means.reduction import Graph, TreeAllReduce
 from decent.worker.peers.peer import Peer, Peers
 from decent.worker.slots import Array

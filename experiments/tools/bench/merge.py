@@ -20,7 +20,8 @@ from decent.schedule import Never
 from decent.simulation.cluster import Cluster, Pace
 from decent.simulation.network import Network
 from decent.topology import Link, Topology, family
-from decent.worker import Limits, RunSettings, Worker, spanning_tree
+from decent.worker import Limits, RunSettings, Worker
+from decent.worker.means.reduction import spanning_tree
 
 Figures = dict[str, Any]
 CHUNK = 32_768

@@ -209,14 +209,14 @@ def test_a_caller_can_connect_again(file: Path) -> None:
     """Sockets of one process that are closed leave nothing that another could be given."""
     for _ in range(30):
         with running_server(served(0)) as server, connect(hosts(file, at(server)), 1) as experts:
-            assert experts.unavailable_hosts == {}
+            assert not any(host.problem for host in experts.hosts)
 
 
 def test_an_unreachable_host_means_a_lost_expert(file: Path) -> None:
     with running_server(served(0)) as server:
         nobody = server.address
     with connect(hosts(file, {"number": 0, "address": nobody}, connect_s=0.3), 1) as experts:
-        assert list(experts.unavailable_hosts) == [nobody]
+        assert [host.address for host in experts.hosts if host.problem] == [nobody]
         with pytest.raises(ExpertLost, match=r"cannot be reached|does not answer"):
             experts[0](*inputs())
 
@@ -235,7 +235,7 @@ def _why_not(file: Path) -> str:
     """Why the island cannot be asked; ZeroMQ learns of a key that is missing now and then alone."""
     try:
         with connect(file, 1) as experts:
-            return " ".join(experts.unavailable_hosts.values())
+            return " ".join(host.problem for host in experts.hosts if host.problem)
     except ConfigError as error:
         return str(error)
 
