@@ -29,7 +29,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
@@ -98,15 +98,14 @@ def optimize(
     topology: Topology,
     total: float | None = None,
     *,
-    per_worker: Sequence[float] | None = None,
     prune: bool = True,
     progress: Callable[[str], None] = lambda text: None,
 ) -> Optimum:
     """Find the edge rates that minimise the mixing time √(χ₁χ₂). Edges of rate 0 may be used too.
 
-    The budget is `total` exchanges per unit of time, by default the sum of the present rates, or
-    `per_worker`, one number for each worker. Without `prune` no edge is dropped. `progress` is
-    called with a line of text after each solution.
+    The budget is `total` exchanges per unit of time, by default the sum of the present rates.
+    Without `prune` no edge is dropped. `progress` is called with a line of text after each
+    solution.
 
     Raises TopologyError for an invalid budget and for a graph that is too large, MissingExtra
     without cvxpy and clarabel, and RuntimeFault if the solver fails.
@@ -121,11 +120,17 @@ def optimize(
             f"are {LARGEST_WORKERS} workers and {LARGEST_EDGES} edges",
             remedy="keep the present rates",
         )
-    budget = _make_budget(topology, total, per_worker)
-    uniform = topology.with_rates([budget.uniform_rate] * m)
+    if total is None:
+        total = math.fsum(topology.rates)
+    if not (math.isfinite(total) and total > 0):
+        raise TopologyError(
+            f"total = {total} is not a finite number greater than 0",
+            remedy="give the limit in exchanges per unit of time, or 1 for relative rates",
+        )
+    uniform = topology.with_rates([total / m] * m)
     best = uniform
     without_improvement = 0
-    for solution in _candidate_rates(uniform, budget, prune):
+    for solution in _candidate_rates(uniform, total, prune):
         used = sum(rate > 0 for rate in solution.rates)
         needed = exchanges_needed(solution)
         progress(f"{used} edges: {needed:.5g} exchanges per unit of time needed")
@@ -136,66 +141,12 @@ def optimize(
             without_improvement += 1
         if without_improvement == PATIENCE:
             break
-    limit = "a limit per worker" if per_worker else f"{budget.limits[0]:.6g} in all"
-    method = f"rates that minimise √(χ₁χ₂) at {limit}, after Nabli and Oyallon"
+    method = f"rates that minimise √(χ₁χ₂) at {total:.6g} in all, after Nabli and Oyallon"
     source = f"{method}, JMLR 26(207), 2025; the graph: {topology.source or topology.family}"
     return Optimum(uniform, replace(best, source=source))
 
 
-@dataclass(frozen=True)
-class _Budget:
-    """Limits on the rates: `rows` [k, m] @ rates ≤ `limits` [k], exchanges per unit of time."""
-
-    rows: Matrix
-    limits: Vector
-
-    @property
-    def uniform_rate(self) -> float:
-        """The highest rate that all edges can have at the same time."""
-        return self.scale(np.ones(self.rows.shape[1]))
-
-    def scale(self, rates: Vector) -> float:
-        """Return the factor by which `rates` have to be multiplied to use up the budget."""
-        used = self.rows @ rates
-        return float((self.limits[used > 0] / used[used > 0]).min())
-
-    def restricted(self, kept: NDArray[np.bool_]) -> _Budget:
-        """Return the budget for the edges that are `kept`, [m]."""
-        return _Budget(self.rows[:, kept], self.limits)
-
-
-def _make_budget(
-    topology: Topology, total: float | None, per_worker: Sequence[float] | None
-) -> _Budget:
-    """Build the constraints on the edge rates from a `total` or a `per_worker` limit."""
-    n = topology.n
-    if per_worker is None:
-        name = "total"
-        limits = [math.fsum(topology.rates) if total is None else total]
-        rows = np.ones((1, len(topology.edges)))
-    elif total is not None:
-        raise TopologyError(
-            "total and per_worker cannot be given together", remedy="leave one of them out"
-        )
-    elif len(per_worker) != n:
-        raise TopologyError(
-            f"per_worker has {len(per_worker)} entries for {n} workers",
-            remedy="give one for each worker",
-        )
-    else:
-        name = "per_worker"
-        limits = list(per_worker)
-        rows = np.abs(_incidence_matrix(n, as_pairs(topology.edges))).T
-    for limit in limits:
-        if not (math.isfinite(limit) and limit > 0):
-            raise TopologyError(
-                f"{name} = {limit} is not a finite number greater than 0",
-                remedy="give the limit in exchanges per unit of time, or 1 for relative rates",
-            )
-    return _Budget(rows, np.array(limits, dtype=float))
-
-
-def _candidate_rates(topology: Topology, budget: _Budget, prune: bool) -> Iterator[Topology]:
+def _candidate_rates(topology: Topology, total: float, prune: bool) -> Iterator[Topology]:
     """Yield the optimal rates on all edges, and then, with `prune`, on fewer and fewer edges.
 
     Each step drops the same number of edges, those with the smallest rates, and all other edges
@@ -208,7 +159,7 @@ def _candidate_rates(topology: Topology, budget: _Budget, prune: bool) -> Iterat
     kept = np.ones(len(pairs), bool)
     while True:
         rates = np.zeros(len(pairs))
-        rates[kept] = _solve_rates(n, pairs[kept], budget.restricted(kept))
+        rates[kept] = _solve_rates(n, pairs[kept], total)
         yield topology.with_rates(rates.tolist())
         if not prune:
             return
@@ -227,10 +178,10 @@ def _candidate_rates(topology: Topology, budget: _Budget, prune: bool) -> Iterat
             return
 
 
-def _solve_rates(n: int, pairs: Pairs, budget: _Budget) -> Vector:
-    """Return the optimal rates on these edges, [edges], scaled to use up the budget."""
+def _solve_rates(n: int, pairs: Pairs, total: float) -> Vector:
+    """Return the optimal rates on these edges, [edges], scaled so that their sum is `total`."""
     cp = _import_cvxpy()
-    rates, problem = _build_programme(cp, _incidence_matrix(n, pairs), budget)
+    rates, problem = _build_programme(cp, _incidence_matrix(n, pairs))
     with warnings.catch_warnings(), suppress(cp.SolverError):
         warnings.simplefilter("ignore")  # about accuracy, which the status tells too
         precision = dict.fromkeys(("tol_gap_abs", "tol_gap_rel", "tol_feas"), TOLERANCE)
@@ -241,7 +192,7 @@ def _solve_rates(n: int, pairs: Pairs, budget: _Budget) -> Vector:
             f"{problem.status}). Try a budget or a graph whose numbers differ less in magnitude"
         )
     found: Vector = np.maximum(rates.value, 0.0)
-    return found * budget.scale(found)
+    return found * (total / math.fsum(found))
 
 
 def _incidence_matrix(n: int, pairs: Pairs) -> Matrix:
@@ -252,10 +203,10 @@ def _incidence_matrix(n: int, pairs: Pairs) -> Matrix:
     return found
 
 
-def _build_programme(cp: Any, incidence: Matrix, budget: _Budget) -> tuple[Any, Any]:
+def _build_programme(cp: Any, incidence: Matrix) -> tuple[Any, Any]:
     """Build the semidefinite programme in cvxpy; return the variable of the rates and the problem.
 
-    Its unit of rates is the budget's `uniform_rate`, so that the solver's numbers are of order 1.
+    Its unit of rates is the mean rate of an edge, so that the solver's numbers are of order 1.
     """
     m, n = incidence.shape
     edges = incidence @ np.linalg.qr(np.eye(n)[:, 1:] - 1 / n)[0]  # [m, n − 1], orthogonal to 1
@@ -271,7 +222,7 @@ def _build_programme(cp: Any, incidence: Matrix, budget: _Budget) -> tuple[Any, 
     return rates, cp.Problem(
         cp.Minimize(t1 + cp.inv_pos(gap)),
         [
-            budget.rows @ rates <= u * (budget.limits / budget.uniform_rate),
+            cp.sum(rates) <= u * m,
             edges.T @ cp.diag(rates) @ edges >> gap * np.eye(n - 1),
             current @ incidence == u * incidence,
             cp.SOC(across + power, cp.vstack([2 * f, across - power])),  # f² ≤ power · rate

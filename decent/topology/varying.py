@@ -19,7 +19,7 @@ Efficient for Decentralized Deep Training", NeurIPS 2021.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -31,7 +31,6 @@ from decent.topology.edges import (
     as_edges,
     as_pairs,
     check_edges,
-    connected,
     square_matrix,
 )
 from decent.topology.graph import Topology
@@ -109,47 +108,6 @@ def static(topology: Topology) -> Varying:
     """Return a topology that has all edges of `topology` whose rate is not 0 in every round."""
     active = as_pairs(topology.edges)[np.asarray(topology.rates) > 0]
     return Static(topology.n, topology.family, lambda k: active)
-
-
-def sequence(n: int, edge_sets: Sequence[Edges]) -> Varying:
-    """Return a topology that repeats these edge sets, one for each round.
-
-    Raises TopologyError if there is no edge set, or if all edges together do not connect the
-    workers.
-    """
-    if not edge_sets:
-        raise TopologyError("edge_sets is empty", remedy="give a list with the edges of each round")
-    given = Varying(n, "sequence", lambda k: edge_sets[k])
-    rounds = [given._edges_of_round(k) for k in range(len(edge_sets))]
-    if not connected(n, np.concatenate(rounds)):
-        raise TopologyError(
-            f"the {len(rounds)} edge sets together do not connect all workers", remedy="add an edge"
-        )
-    return Varying(n, "sequence", lambda k: rounds[k % len(rounds)])
-
-
-def generated(n: int, rounds: Callable[[int], Edges] | Iterator[Edges]) -> Varying:
-    """Return a time-varying topology whose edges come from a function or an iterator.
-
-    `rounds` is a function that returns the edges of round k, or an iterator over the edges of the
-    rounds, which are stored.
-    """
-    if callable(rounds):
-        return Varying(n, "generated", rounds)
-    stored: list[Pairs] = []
-
-    def edges_of(k: int) -> Pairs:
-        while len(stored) <= k:
-            edges = next(rounds, None)
-            if edges is None:
-                raise TopologyError(
-                    f"the iterator over the edges of the rounds ended after {len(stored)} rounds",
-                    remedy="use an endless iterator, such as itertools.cycle",
-                )
-            stored.append(as_pairs(edges))
-        return stored[k]
-
-    return Varying(n, "generated", edges_of)
 
 
 def random_matching(n: int, seed: int = 0) -> Varying:

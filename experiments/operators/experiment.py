@@ -27,7 +27,7 @@ from decent.merge_files import data_merge
 from decent.model.vector import learnable_parameters
 from decent.observe import style
 from decent.simulation.ideal.run import IdealRun
-from decent.topology import one_peer_exponential
+from decent.topology.varying import one_peer_exponential
 from experiments.tools.reproduce import Progress
 
 Figures = dict[str, Any]

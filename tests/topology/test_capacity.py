@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.testing import graphs
-from decent.topology import Link, Topology, exchange_s, family, recommended_rate
-from decent.topology.capacity import ENOUGH, IN_USE, VALUE_BITS, exchange_times, merge_s
+from decent.topology import Link, Topology, family, recommended_rate
+from decent.topology.capacity import ENOUGH, IN_USE, VALUE_BITS, exchange_s, exchange_times, merge_s
 
 VALUES = 1e6
 ROUNDING = 1 + 1e-6

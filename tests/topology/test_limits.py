@@ -15,17 +15,9 @@ import pytest
 
 from decent.errors import TopologyError
 from decent.files.limits import MAX_DEPTH
-from decent.topology import (
-    Topology,
-    edges,
-    family,
-    files,
-    load,
-    one_peer_exponential,
-    random_matching,
-    save,
-)
+from decent.topology import Topology, edges, family, files, load, save
 from decent.topology.families import FAMILIES, is_random
+from decent.topology.varying import one_peer_exponential, random_matching
 
 DENSE = {
     "lollipop": {"clique": 200},

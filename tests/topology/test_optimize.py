@@ -93,17 +93,6 @@ def test_fewer_edges_can_be_better_still() -> None:
     assert sorted(set(np.round(rates, 3))) == [0.0, 0.094, 0.245]
 
 
-def test_a_budget_for_each_worker() -> None:
-    limits = [1.0, 2.0, 1.0, 2.0, 1.0, 2.0, 3.0, 4.0]
-    best = optimize(family("erdos_renyi", 8, seed=1), per_worker=limits)
-    for topology in (best.uniform, best.optimised):
-        for worker, limit in enumerate(limits):
-            assert sum(topology.neighbours(worker).values()) <= limit * (1 + 1e-9)
-    assert best.gain > 1.1
-    star = optimize(family("star", 5), per_worker=[1.0, 9.0, 9.0, 9.0, 9.0])
-    assert star.optimised.rates == pytest.approx([0.25] * 4)
-
-
 def test_names_and_links_are_kept(tmp_path: Path) -> None:
     wan = load("wan8")
     best = optimize(wan).optimised
@@ -130,9 +119,6 @@ def test_progress_is_reported() -> None:
         (family("ring", 3), {"total": 0.0}, "total = 0.0"),
         (family("ring", 3), {"total": math.nan}, "total = nan"),
         (family("ring", 3), {"total": math.inf}, "total = inf"),
-        (family("ring", 3), {"per_worker": [1.0]}, "per_worker has 1 entries"),
-        (family("ring", 3), {"per_worker": [1.0, 0.0, 1.0]}, "per_worker = 0.0"),
-        (family("ring", 3), {"total": 1.0, "per_worker": [1.0] * 3}, "total and per_worker"),
         (family("ring", 65), {}, "65 workers with 65 edges"),
         (family("complete", 40), {}, "40 workers with 780 edges"),
         (Topology(1, (), ()), {}, "1 worker"),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable
 from itertools import combinations
 from typing import Any
@@ -15,19 +14,10 @@ from hypothesis import strategies as st
 
 from decent.errors import TopologyError
 from decent.testing import graphs
-from decent.topology import (
-    Topology,
-    Varying,
-    family,
-    generated,
-    metropolis,
-    one_peer_exponential,
-    random_matching,
-    sequence,
-    static,
-)
+from decent.topology import Topology, Varying, family
+from decent.topology.varying import metropolis, one_peer_exponential, random_matching, static
 
-ROUNDS = st.integers(0, 10**4)  # of an iterator, all rounds before k are made too
+ROUNDS = st.integers(0, 10**4)
 SIZES = st.integers(1, 20)
 
 
@@ -44,7 +34,6 @@ def varyings(draw: st.DrawFn) -> Varying:
     kinds: list[Callable[[], Varying]] = [
         lambda: static(draw(graphs())),
         lambda: Varying(n, "own", lambda k: sets[k % len(sets)]),
-        lambda: generated(n, itertools.cycle(sets)),
         lambda: random_matching(n, draw(st.integers(0, 100))),
         lambda: one_peer_exponential(n),
     ]
@@ -133,16 +122,6 @@ def test_user_defined_rounds() -> None:
     assert [varying.exchanges(k) for k in range(2)] == [2.0, 1.0]
 
 
-def test_a_sequence_repeats_and_an_iterator_is_read_once() -> None:
-    rounds = [[(1, 0), (3, 2)], [(1, 2)]]
-    again = sequence(4, rounds)
-    once = generated(4, iter(rounds * 2))
-    for k in (3, 0, 1, 2, 3):
-        expected = ((0, 1), (2, 3)) if k % 2 == 0 else ((1, 2),)
-        assert again.edges(k) == once.edges(k) == expected
-        assert generated(4, lambda k: rounds[k % 2]).edges(k) == expected
-
-
 def test_static_leaves_silent_edges_out() -> None:
     topology = Topology(3, ((0, 1), (0, 2), (1, 2)), (1.0, 0.0, 5.0))
     assert static(topology).edges(9) == ((0, 1), (1, 2))
@@ -162,9 +141,6 @@ REFUSED: list[tuple[Callable[[], Any], str]] = [
     (lambda: own([(0, 1), (1, 0)]).weights(7), "round 7: edge (0, 1)"),
     (lambda: own([(0, 1, 2)]).edges(0), "round 0: edge (0, 1, 2)"),
     (lambda: own(None).exchanges(4), "round 4: None"),
-    (lambda: sequence(3, []), "empty"),
-    (lambda: sequence(3, [[(0, 1)], []]), "connect"),
-    (lambda: generated(3, iter([[(0, 1)]])).edges(1), "after 1 rounds"),
 ]
 
 
