@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 from decent.errors import ConfigError, InputError
@@ -43,22 +42,6 @@ def _too_many_digits() -> OverLimit:
     return OverLimit(
         f"a number has more than {MAX_DIGITS:,} digits", remedy="write a smaller number"
     )
-
-
-def check_file_size(path: Path, max_bytes: int) -> None:
-    """Raise OverLimit if the file has more than `max_bytes`, without reading it."""
-    check_size(path.stat().st_size, max_bytes)
-
-
-def read_bytes(path: Path, max_bytes: int) -> bytes:
-    """Return the content of a file or pipe. Raises OverLimit if it has more than `max_bytes`."""
-    check_file_size(path, max_bytes)
-    data = bytearray()
-    with path.open("rb") as file:
-        while block := file.read(MIB):  # a pipe has no size, and may never end
-            data += block
-            check_size(len(data), max_bytes)
-    return bytes(data)
 
 
 def check_size(size: int, max_bytes: int) -> None:
