@@ -1,8 +1,7 @@
-"""The style of all plots: SVG, labelled lines, colours that colour-blind readers can distinguish.
+"""The style of all plots: SVG, and colours that colour-blind readers can distinguish.
 
     figure, (left, right) = style.panels(2)
-    style.line(left, x, y, "DADAO")
-    style.finish(left, x="gradients per worker", y="distance to the optimum", log="y")
+    left.plot(x, y)
     style.save(figure, folder / "convergence.svg")
 
 The colours are those of Okabe and Ito ("Color Universal Design", 2008), in an order in which
@@ -16,7 +15,7 @@ import math
 import os
 import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from io import StringIO
 from pathlib import Path
@@ -111,62 +110,6 @@ def panels(columns: int, rows: int = 1, width: float = 4.2, height: float = 3.3)
     return figure, figure.subplots(rows, columns)
 
 
-def line(axes: Any, x: Sequence[float], y: Sequence[float], label: str, **options: Any) -> None:
-    """Draw a line in the next colour, with markers if it has few points."""
-    if len(x) <= 12:
-        options = {"marker": MARKERS[len(axes.lines) % len(MARKERS)], **options}
-    axes.plot(x, y, label=label, **options)
-
-
-def bars(axes: Any, rows: Sequence[dict[str, Any]], names: str, key: str, marked: str) -> None:
-    """Draw a bar chart of the column `key` of `rows`: means, with error bars.
-
-    The column `names` labels the bars; the one named `marked` has another colour.
-    """
-    own = [row for row in rows if row[key] is not None][::-1]
-    values = [[row[key][part] for row in own] for part in ("mean", "spread")]
-    colours = [VERMILION if row[names] == marked else BLUE for row in own]
-    axes.barh([row[names] for row in own], values[0], xerr=values[1], color=colours)
-    finish(axes, x=key, y="", legend=False)
-
-
-def guide(axes: Any, x: Sequence[float], y: Sequence[float], label: str = "") -> None:
-    """Draw a dashed line for what theory predicts."""
-    axes.plot(x, y, color=GREY, linestyle="--", linewidth=1.3, label=label or None, zorder=3)
-
-
-def finish(
-    axes: Any,
-    *,
-    x: str,
-    y: str,
-    title: str = "",
-    log: str = "",
-    ticks: Sequence[float] = (),
-    legend: bool = True,
-) -> None:
-    """Label the axes, and add the legend.
-
-    `log` names the logarithmic axes: "", "x", "y" or "xy". `ticks` are the positions of the marks
-    on the x axis, if not the usual ones.
-    """
-    from matplotlib.ticker import NullFormatter
-
-    axes.set_xlabel(x)
-    axes.set_ylabel(y)
-    axes.set_title(title, loc="left")
-    for name in log:
-        axes.set(**{f"{name}scale": "log"})
-        getattr(axes, f"{name}axis").set_major_formatter(_format_power_of_ten)
-        getattr(axes, f"{name}axis").set_minor_formatter(NullFormatter())
-    if len(ticks):
-        axes.set_xticks(ticks, [f"{tick:,}" for tick in ticks])
-        axes.set_xticks([], minor=True)
-    axes.grid(visible=True, which="major")
-    if legend and axes.get_legend_handles_labels()[1]:
-        axes.legend()
-
-
 def legend_above(axes: Any) -> None:
     """Put the legend above the axes, where it hides no data."""
     labels = axes.get_legend_handles_labels()[1]
@@ -185,11 +128,11 @@ def make_logarithmic(axes: Any, name: str) -> None:
     if high / low < 500:
         axis.set_major_locator(LogLocator(subs=(1, 2, 5) if high / low < 30 else (1, 3)))
     is_plain = high / low < 500 or 1e-3 < low < high < 1e5
-    axis.set_major_formatter("{x:g}" if is_plain else _format_power_of_ten)
+    axis.set_major_formatter("{x:g}" if is_plain else format_power_of_ten)
     axis.set_minor_formatter(NullFormatter())
 
 
-def _format_power_of_ten(value: float, position: int | None = None) -> str:
+def format_power_of_ten(value: float, position: int | None = None) -> str:
     """Return the label of a mark on a logarithmic axis, such as 10⁻³."""
     exponent = round(math.log10(value))
     if not math.isclose(value, 10.0**exponent):

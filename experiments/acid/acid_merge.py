@@ -18,6 +18,7 @@ from statistics import fmean, median, stdev
 from typing import Any
 
 import numpy as np
+import plots
 from numpy.typing import NDArray
 
 from decent.config import Config, from_dict
@@ -132,5 +133,5 @@ def plot(figures: Figures, folder: Path) -> None:
         axes.errorbar(shares, positions, xerr=errors, fmt="o", color=style.CYCLE[0], ms=4)
         axes.axvline(0, color="0.6", lw=1)
         axes.set_yticks(list(positions), [f"{r['task']} {r['graph']} {r['rate']}" for r in own])
-        style.finish(axes, x="more loss, as a share", y="", title=f"spread of pace {spread}")
+        plots.finish(axes, x="more loss, as a share", y="", title=f"spread of pace {spread}")
     style.save(figure, folder / "merge.svg")

@@ -20,6 +20,7 @@ from typing import Any
 
 import convex
 import numpy as np
+import plots
 import torch
 from numpy.typing import NDArray
 
@@ -283,11 +284,11 @@ def plot(figures: Figures, folder: Path) -> None:
     for axes, case in zip(np.ravel(grid), cases, strict=True):
         for method, label in LABELS.items():
             curve = case[method]
-            style.line(axes, curve["times"], curve["distances"], label)
+            plots.line(axes, curve["times"], curve["distances"], label)
             exact = "exact" if method == "a2cid2" else ""  # one entry in the legend
-            style.guide(axes, curve["times"], curve["expected"], exact)
+            plots.guide(axes, curve["times"], curve["expected"], exact)
         axes.set_ylim(5e-4, 1.5)
-        style.finish(axes, x="time", y="consensus distance", title=_title(case), log="xy")
+        plots.finish(axes, x="time", y="consensus distance", title=_title(case), log="xy")
     style.save(figure, folder / "consensus.svg")
     _plot_training(list(figures["trained"].values()), folder)
 
@@ -298,12 +299,12 @@ def _plot_training(tasks: list[Figures], folder: Path) -> None:
         rates = [result["rate"] for result in task["results"]]
         for (method, label), colour in zip(LABELS.items(), style.CYCLE, strict=False):
             found = {key: [result[method][key] for result in task["results"]] for key in MEASURES}
-            style.line(upper, rates, found["local"], f"{label}, local", color=colour)
-            style.line(upper, rates, found["merged"], f"{label}, merged", color=colour, ls=":")
-            style.line(lower, rates, found["consensus"], label, color=colour)
+            plots.line(upper, rates, found["local"], f"{label}, local", color=colour)
+            plots.line(upper, rates, found["merged"], f"{label}, merged", color=colour, ls=":")
+            plots.line(lower, rates, found["consensus"], label, color=colour)
         sent = "models sent per worker and step"
-        style.finish(upper, x=sent, y="accuracy", title=task["task"], log="x", ticks=rates)
-        style.finish(lower, x=sent, y="consensus distance", log="xy", ticks=rates)
+        plots.finish(upper, x=sent, y="accuracy", title=task["task"], log="x", ticks=rates)
+        plots.finish(lower, x=sent, y="consensus distance", log="xy", ticks=rates)
     style.save(figure, folder / "training.svg")
 
 

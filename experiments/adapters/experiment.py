@@ -8,6 +8,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import merges
+import plots
 import runs
 import texts
 from small_language_model import make_base
@@ -73,5 +74,5 @@ def plot(figures: Figures, folder: Path) -> None:
         axes.plot(losses, [place] * len(losses), "o", color=style.CYCLE[place % len(style.CYCLE)])
     axes.set_yticks(range(len(figures["losses"])), list(figures["losses"]))
     axes.invert_yaxis()
-    style.finish(axes, x="nats per token, on everyone's held-out texts", y="", legend=False)
+    plots.finish(axes, x="nats per token, on everyone's held-out texts", y="", legend=False)
     style.save(figure, folder / "loss.svg")

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import convex
+import plots
 
 from decent.observe import style
 from decent.tasks.ridge import Ridge
@@ -89,12 +90,12 @@ def plot(figures: Figures, folder: Path) -> None:
     for name in figures["graphs"]:
         own = [row for row in rows if row["graph"] == name]
         messages = [row["messages"] for row in own]
-        style.line(left, [row["√(χ₁χ₂)"] for row in own], messages, f"{name}s")
-        style.line(right, [row["n"] for row in own], messages, f"{name}s")
+        plots.line(left, [row["√(χ₁χ₂)"] for row in own], messages, f"{name}s")
+        plots.line(right, [row["n"] for row in own], messages, f"{name}s")
     ends = [min(row["√(χ₁χ₂)"] for row in rows), max(row["√(χ₁χ₂)"] for row in rows)]
     bound = [math.sqrt(2) * x * figures["time"]["bound"] for x in ends]
-    style.guide(left, ends, bound, "the theorem's bound")
-    style.finish(left, x="√(χ₁χ₂)", y="messages to 1e-6", log="xy")
+    plots.guide(left, ends, bound, "the theorem's bound")
+    plots.finish(left, x="√(χ₁χ₂)", y="messages to 1e-6", log="xy")
     sizes = [row["n"] for row in rows if row["graph"] == rows[0]["graph"]]
-    style.finish(right, x="workers", y="messages to 1e-6", log="xy", ticks=sizes)
+    plots.finish(right, x="workers", y="messages to 1e-6", log="xy", ticks=sizes)
     style.save(figure, folder / "messages.svg")

@@ -15,6 +15,7 @@ from statistics import median
 from typing import Any
 
 import convex
+import plots
 
 from decent.observe import style
 from decent.simulation.rounds import ADOM, MSDA, Continuized
@@ -138,7 +139,7 @@ def plot(figures: Figures, folder: Path) -> None:
         figure, grid = style.panels(columns, -(-len(cases) // columns))
         for axes, case in zip(grid.flat, cases, strict=False):
             _panel(axes, case, cost)
-            style.finish(axes, x=label, y="error", title=case["title"], log="xy", legend=False)
+            plots.finish(axes, x=label, y="error", title=case["title"], log="xy", legend=False)
         handles, names = grid.flat[0].get_legend_handles_labels()
         figure.legend(handles, names, loc="outside lower center", ncols=len(names))
         style.save(figure, folder / f"{cost}.svg")

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import convex
+import plots
 
 from decent.observe import style
 from decent.tasks.ridge import Ridge
@@ -139,14 +140,14 @@ def plot(figures: Figures, folder: Path) -> None:
         messages = [row[f"messages, {key}"] for row in rows]
         left.bar([x + (k - 0.5) * 0.36 for x in positions], messages, 0.34, label=label)
     left.set_xticks(list(positions), [row["graph"].replace(" ", "\n") for row in rows])
-    style.finish(left, x="", y="messages to 1e-6")
+    plots.finish(left, x="", y="messages to 1e-6")
     left.grid(visible=False, axis="x")
     sizes = [each["n"] for each in figures["barbells"]]
     for key, label in (("uniform", "uniform"), ("best", "optimised"), ("kept", "all edges kept")):
-        style.line(right, sizes, [each[key] for each in figures["barbells"]], label)
+        plots.line(right, sizes, [each[key] for each in figures["barbells"]], label)
     stars = [each["stars"] for each in figures["barbells"]]
-    style.guide(right, sizes, stars, "two stars")
-    style.finish(
+    plots.guide(right, sizes, stars, "two stars")
+    plots.finish(
         right, x="workers of a barbell", y="exchanges per unit of time", log="xy", ticks=sizes
     )
     marks = [20, 50, 100, 200]

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import convex
+import plots
 
 from decent.observe import style
 from decent.simulation.rounds import MSDA
@@ -73,15 +74,15 @@ def plot(figures: Figures, folder: Path) -> None:
     figure, (left, right) = style.panels(2)
     rows = figures["table"]
     sizes = [row["n"] for row in rows]
-    style.line(left, sizes, [1 / row["MSDA / DADAO"] for row in rows], "per gradient")
-    style.line(left, sizes, [row["per message, DADAO / MSDA"] for row in rows], "per message")
-    style.guide(left, sizes, [1 / CLAIMED] * len(sizes), "1/14 and √n/14")
-    style.guide(left, sizes, [row["√n / 14"] for row in rows])
+    plots.line(left, sizes, [1 / row["MSDA / DADAO"] for row in rows], "per gradient")
+    plots.line(left, sizes, [row["per message, DADAO / MSDA"] for row in rows], "per message")
+    plots.guide(left, sizes, [1 / CLAIMED] * len(sizes), "1/14 and √n/14")
+    plots.guide(left, sizes, [row["√n / 14"] for row in rows])
     left.axhline(1, color=style.BLACK, linewidth=0.8)
-    style.finish(left, x="workers", y="slope of DADAO / slope of MSDA", log="xy", ticks=sizes)
+    plots.finish(left, x="workers", y="slope of DADAO / slope of MSDA", log="xy", ticks=sizes)
     for label in ("DADAO", "MSDA"):
-        style.line(right, sizes, [row[f"messages, {label}"] for row in rows], label)
-    style.finish(right, x="workers", y="messages to 1e-6", log="xy", ticks=sizes)
+        plots.line(right, sizes, [row[f"messages, {label}"] for row in rows], label)
+    plots.finish(right, x="workers", y="messages to 1e-6", log="xy", ticks=sizes)
     style.save(figure, folder / "slopes.svg")
     _plot_errors(figures, folder)
 
@@ -94,5 +95,5 @@ def _plot_errors(figures: Figures, folder: Path) -> None:
             curve = case[name]
             axes.plot(curve["messages"], curve["error"], label=label)
         axes.set_xlim(left=0)
-        style.finish(axes, x="messages", y="error", title=f"star of {case['n']:,}", log="y")
+        plots.finish(axes, x="messages", y="error", title=f"star of {case['n']:,}", log="y")
     style.save(figure, folder / "errors.svg")

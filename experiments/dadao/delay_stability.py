@@ -21,6 +21,7 @@ from typing import Any, ClassVar
 
 import convex
 import numpy as np
+import plots
 from numpy.typing import NDArray
 
 from decent.dynamics import Acid, Dadao, Diloco, Dynamics, Gasloc, Gossip, Noloco
@@ -273,14 +274,14 @@ def plot(figures: Figures, folder: Path) -> None:
     for (left, right), (name, title) in zip(grid, TITLES.items(), strict=True):
         shown = figures["shown"][name]
         for method in figures[name].values():
-            style.line(left, method["round_trips"], method["growth"], method["label"])
+            plots.line(left, method["round_trips"], method["growth"], method["label"])
             curve = method["error"][method["round_trips"].index(shown)]
-            style.line(right, method["times"], curve, method["label"])
+            plots.line(right, method["times"], curve, method["label"])
         left.axhline(0, color=style.BLACK, linewidth=0.8)
         left.set_ylim(*BOUNDS.get(name, (-0.2, 0.2)))
         right.set_ylim(1e-6, 1e4)
         growth, caption = "growth per unit of time", f"{title}, round trip {shown:g}"
-        style.finish(left, x="round trip", y=growth, title=title, legend=False)
-        style.finish(right, x="time", y="error", title=caption, log="y", legend=False)
+        plots.finish(left, x="round trip", y=growth, title=title, legend=False)
+        plots.finish(right, x="time", y="error", title=caption, log="y", legend=False)
         right.legend(loc="lower left")
     style.save(figure, folder / "delays.svg")

@@ -30,6 +30,7 @@ from typing import Any
 
 import convex
 import numpy as np
+import plots
 import torch
 from numpy.typing import NDArray
 from scipy.integrate import solve_ivp
@@ -293,10 +294,10 @@ def plot(figures: Figures, folder: Path) -> None:
     _plot_growth(left, figures)
     _plot_thresholds(middle, list(figures["cases"].values()))
     for each in figures["simulated"].values():
-        style.line(right, each["times"], each["mean"], f"{each['kind']}, {each['factor']}×")
-        style.guide(right, each["times"], each["exact"])
+        plots.line(right, each["times"], each["mean"], f"{each['kind']}, {each['factor']}×")
+        plots.guide(right, each["times"], each["exact"])
     right.set_ylim(1e-3, 1e5)
-    style.finish(right, x="time", y="mean square error", log="y", legend=False)
+    plots.finish(right, x="time", y="mean square error", log="y", legend=False)
     right.legend(loc="lower left", ncols=2)
     style.save(figure, folder / "rates.svg")
 
@@ -312,7 +313,7 @@ def _plot_growth(axes: Any, figures: Figures) -> None:
     axes.axhline(0, color=style.BLACK, linewidth=0.8)
     axes.set_ylim(-0.06, 0.1)
     ticks = (0.1, 0.2, 0.5, 1, 2, 4)
-    style.finish(
+    plots.finish(
         axes, x=RATE, y="growth of E‖x − x*‖² per unit of time", log="x", ticks=ticks, legend=False
     )
     axes.legend(title="published", loc="upper right")
@@ -327,10 +328,10 @@ def _plot_thresholds(axes: Any, cases: list[Figures]) -> None:
         own = [case for case in cases if case["graph"] == graph]
         sizes, factors = [c["n"] for c in own], [c["thresholds"][kappa] for c in own]
         label = f"{graph}, κ = {kappa}"
-        style.line(axes, sizes, factors, label, color=colour, linestyle=dash, marker="o")
+        plots.line(axes, sizes, factors, label, color=colour, linestyle=dash, marker="o")
     axes.set_ylim(0.3, 1)
     ticks = sorted({case["n"] for case in cases})
-    style.finish(
+    plots.finish(
         axes, x="workers", y=f"{RATE}, below it divergence", log="x", ticks=ticks, legend=False
     )
     axes.legend(loc="lower left", ncols=2)

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import plots
 import torch
 from exact import Empirical, Exact, GaussianMixture
 from torch import Tensor
@@ -292,5 +293,5 @@ def _draw_errors(figures: Figures, path: Path) -> None:
     axes.axvline(1e-9, color=style.GREY, linestyle="--", linewidth=1.3)
     axes.set_yticks(range(len(figures["order"])), [says for _, says, _ in figures["order"]])
     axes.invert_yaxis()
-    style.finish(axes, x="difference (squares: controls)", y="", log="x", legend=False)
+    plots.finish(axes, x="difference (squares: controls)", y="", log="x", legend=False)
     style.save(figure, path)

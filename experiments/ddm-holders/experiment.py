@@ -13,6 +13,7 @@ from typing import Any
 
 import merges
 import people
+import plots
 import torch
 
 from decent.experts.output import picture_grid
@@ -65,5 +66,5 @@ def plot(figures: Figures, folder: Path) -> None:
     figure, axes = style.panels(1, width=6.4)
     rows = figures["models"]
     axes.barh([*rows], [each["not held, %"] for each in rows.values()], color=style.GREY)
-    style.finish(axes, x="pairs that nobody holds: drawn right, %", y="")
+    plots.finish(axes, x="pairs that nobody holds: drawn right, %", y="")
     style.save(figure, folder / "not-held.svg")

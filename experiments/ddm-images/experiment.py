@@ -12,6 +12,7 @@ from statistics import mean, stdev
 from typing import Any
 
 import msgspec
+import plots
 from clothes_trials import Figures, Trial, load_judge, run_trial
 
 from decent.observe import style
@@ -152,9 +153,9 @@ def _plot_searches(searches: dict[str, list[Figures]], path: Path) -> None:
                 (each["lr"], each["loss"]) for each in points if each["batch_size"] == size
             )
             rates, losses = zip(*own, strict=True)
-            style.line(axes, rates, losses, f"batch {size}")
+            plots.line(axes, rates, losses, f"batch {size}")
         ticks = sorted({point["lr"] for point in points})
-        style.finish(axes, x="learning rate", y="validation loss", title=name, log="x", ticks=ticks)
+        plots.finish(axes, x="learning rate", y="validation loss", title=name, log="x", ticks=ticks)
     style.save(figure, path)
 
 
@@ -170,5 +171,5 @@ def _plot_strategies(strategies: Figures, path: Path) -> None:
             {"name": name, label: {"mean": own[key], "spread": 0.0}}
             for name, own in strategies.items()
         ]
-        style.bars(axes, rows, "name", label, marked="nucleus:0.9")
+        plots.bars(axes, rows, "name", label, marked="nucleus:0.9")
     style.save(figure, path)

@@ -18,6 +18,7 @@ from typing import Any
 
 import merges
 import numpy as np
+import plots
 import torch
 
 from decent import config as configs
@@ -192,6 +193,6 @@ def _little(rows: Rows, f: int, rng: np.random.Generator) -> Rows:
 def plot(figures: Figures, folder: Path) -> None:
     figure, axes = style.panels(1, width=6.4)
     for name, accuracies in figures["rounds"].items():
-        style.line(axes, range(len(accuracies)), accuracies, name)
-    style.finish(axes, x="rounds of one-peer exponential gossip", y="local models, %")
+        plots.line(axes, range(len(accuracies)), accuracies, name)
+    plots.finish(axes, x="rounds of one-peer exponential gossip", y="local models, %")
     style.save(figure, folder / "rounds.svg")

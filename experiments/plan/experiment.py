@@ -8,6 +8,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import emulated
+import plots
 
 from decent import config as configs
 from decent.observe import style
@@ -50,6 +51,6 @@ def plot(figures: Figures, folder: Path) -> None:
     figure, axes = style.panels(1, width=6.4)
     for key in [*figures["table"][0]][2:]:
         x, y = ([row[name] for row in figures["table"]] for name in ("link, Mbit/s", key))
-        style.line(axes, x, y, key)
-    style.finish(axes, x="link, Mbit/s", y="seconds", log="xy")
+        plots.line(axes, x, y, key)
+    plots.finish(axes, x="link, Mbit/s", y="seconds", log="xy")
     style.save(figure, folder / "seconds.svg")

@@ -14,6 +14,7 @@ from statistics import fmean
 from typing import Any
 
 import merges
+import plots
 
 from decent.observe import style
 from experiments.tools.reproduce import Progress
@@ -93,5 +94,5 @@ def plot(figures: Figures, folder: Path) -> None:
         for row, marker in zip(rows, cycle("os^")):  # there are fewer colours than contenders
             sent, accuracy = max(row["models sent"], 1.0), scenes[scene][row["contender"]]
             panel.plot(sent, accuracy, marker, label=row["contender"])
-        style.finish(panel, title=scene, x="models sent", y="merged model, %", log="x")
+        plots.finish(panel, title=scene, x="models sent", y="merged model, %", log="x")
     style.save(figure, folder / "budget.svg")

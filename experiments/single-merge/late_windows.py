@@ -11,6 +11,7 @@ from typing import Any
 
 import merges
 import numpy as np
+import plots
 
 from decent.observe import style
 from experiments.tools.reproduce import Progress
@@ -73,5 +74,5 @@ def plot(figures: Figures, folder: Path) -> None:
         for base, curve in figures["curves"].items():
             means, errors = curve[kind]["mean"], curve[kind]["error"]
             panel.errorbar(places, means, errors, fmt="o-", capsize=2, label=f"{base} outside")
-        style.finish(panel, title=f"{kind} models", x="window at, % of the run", y="accuracy, %")
+        plots.finish(panel, title=f"{kind} models", x="window at, % of the run", y="accuracy, %")
     style.save(figure, folder / "windows.svg")

@@ -52,8 +52,9 @@ def test_names_stay_text_in_the_live_view(name: str, capsys: pytest.CaptureFixtu
 def test_names_stay_text_in_plots() -> None:
     def draw(axes: Any) -> None:
         for name in NAMES:
-            style.line(axes, [1, 2], [0.01, 100], name)
-        style.finish(axes, x="steps", y="loss", log="y")
+            axes.plot([1, 2], [1e-4, 100], label=name)
+        axes.legend()
+        style.make_logarithmic(axes, "y")
 
     page = markup.html_plots([Plot("title", "caption", draw)])
     assert all(escape(name) in page for name in NAMES)

@@ -46,8 +46,7 @@ def measure(settings, progress):
 def plot(figures, folder):
     from decent.observe import style
     figure, axes = style.panels(1)
-    style.line(axes, [1, 2], [1, figures["products"][0]], "products")
-    style.finish(axes, x="one", y="two", log="xy")
+    axes.plot([1, 2], [1, figures["products"][0]])
     style.save(figure, folder / "products.svg")
 """
 README = "# Tiny\n\n<!-- measured -->\nold\n<!-- /measured -->\n\nThe end.\n"

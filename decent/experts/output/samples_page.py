@@ -63,7 +63,7 @@ def _plot_leading_experts(leaders: np.ndarray[Any, Any]) -> Plot:
         axes.imshow(image, aspect="auto", interpolation="nearest", extent=(1, 0, len(leaders), 0))
         marks = [Patch(color=colours[k], label=f"expert {k}") for k in np.unique(leaders)]
         axes.legend(handles=marks, loc="center left", bbox_to_anchor=(1, 0.5))
-        style.finish(axes, x="time, from noise at 1 to data at 0", y="samples", legend=False)
+        axes.set(xlabel="time, from noise at 1 to data at 0", ylabel="samples")
         axes.grid(visible=False)
 
     caption = "A row for each sample. The colour is the expert with the most weight at that time."

@@ -36,7 +36,7 @@ def plot_members(run: ReportedRun) -> Plot | None:
         axes.step([*steps, last], [*counts, counts[-1]], where="post", color=_colour(0))
         axes.set_ylim(0, 1.15 * max(counts))
         axes.locator_params(axis="y", integer=True)
-        style.finish(axes, x="the run's step", y="workers", legend=False)
+        axes.set(xlabel="the run's step", ylabel="workers")
 
     return Plot("Workers in the run", "A lost worker counts until it is given up.", draw, 2.2)
 
@@ -59,7 +59,7 @@ def plot_visits(runs: Runs) -> Plot | None:
             axes.plot(*zip(*points, strict=True), ENDS[how], color=style.BLACK, label=how, ms=7)
         axes.set_yticks(range(len(shown)), [each.name for each in shown])
         axes.invert_yaxis()
-        style.finish(axes, x="the run's step", y="", legend=False)
+        axes.set_xlabel("the run's step")
         if ends:
             axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=len(ENDS))
 
@@ -84,7 +84,7 @@ def plot_losses(runs: Runs) -> Plot | None:
                     "" if number else f"\N{ZERO WIDTH SPACE}{machine.name}"
                 )  # it may begin with _
                 axes.plot(*zip(*points, strict=True), color=_colour(row), label=label)
-        style.finish(axes, x="the run's step", y="loss", legend=False)
+        axes.set(xlabel="the run's step", ylabel="loss")
         style.legend_above(axes)
 
     caption = "Means of ten batches. A machine whose loss stays apart may have other data."

@@ -121,7 +121,7 @@ def plot_over_steps(runs: Runs, plot: OverSteps) -> Plot | None:
             end = axes.dataLim.x1
             axes.plot(end, merged_loss, "D", color=style.BLACK, label="merged model")
         values = np.concatenate([each.get_ydata() for each in axes.lines])
-        style.finish(axes, x="local steps", y=plot.axis, legend=False)
+        axes.set(xlabel="local steps", ylabel=plot.axis)
         scale_y_axis(axes, plot.measures[0], values)
         if several or len(axes.lines) > 1:
             style.legend_above(axes)
@@ -221,7 +221,7 @@ def plot_results(runs: Runs) -> Plot | None:
         if is_percentage(name, axes.dataLim.intervalx):
             axes.xaxis.set_major_formatter(lambda value, position: f"{100 * value:.4g}")
             label += " (%)"
-        style.finish(axes, x=label, y="", legend=False)
+        axes.set_xlabel(label)
         style.legend_above(axes)
 
     caption = "The workers' own models before the merge, and the merged model."

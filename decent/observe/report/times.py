@@ -119,7 +119,7 @@ def plot_time_use(runs: Runs, clock: str) -> Plot | None:
         ticks = range(0, len(rows), 1 + len(rows) // MOST_LABELS)
         axes.set_yticks(ticks, [[*rows][k] for k in ticks])
         axes.invert_yaxis()
-        style.finish(axes, x=f"{clock} seconds", y="worker" if len(runs) == 1 else "", legend=False)
+        axes.set(xlabel=f"{clock} seconds", ylabel="worker" if len(runs) == 1 else "")
         axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=4, columnspacing=1)
 
     caption = "A step includes any wait for its exchanges."
@@ -172,7 +172,7 @@ def plot_exchanges(runs: Runs, clock: str) -> Plot | None:
             counts, edges = np.histogram(found, intervals, spans[name])
             colour = style.CYCLE[order.index(name) % len(style.CYCLE)]
             axes.stairs(counts / np.diff(edges), edges, label=name, color=colour, linewidth=1.6)
-        style.finish(axes, x=f"{clock} seconds", y="exchanges per second", legend=False)
+        axes.set(xlabel=f"{clock} seconds", ylabel="exchanges per second")
         if len(runs) > 1:
             style.legend_above(axes)
 
@@ -207,7 +207,7 @@ def plot_events(runs: Runs) -> Plot | None:
             axes.plot(times, ids, MARKERS[k % len(MARKERS)], color=colour, label=label[:40])
         axes.invert_yaxis()
         axes.yaxis.get_major_locator().set_params(integer=True, min_n_ticks=1)
-        style.finish(axes, x=f"{run.clock} seconds", y="worker", legend=False)
+        axes.set(xlabel=f"{run.clock} seconds", ylabel="worker")
         axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=2)
 
     caption = "Each line is a worker, from its first step to its last event."

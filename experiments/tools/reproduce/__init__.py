@@ -8,7 +8,7 @@ An experiment is a folder in `experiments/`. It is loaded by its path.
     experiment.py   measure(settings, progress) returns figures; plot(figures, folder) draws them
     results/        figures.json and the plots of a full run, which the README shows
 
-`decent.observe.style` is the style of all plots.
+`decent.observe.style` is the style of all plots, and `experiments/plots.py` draws their lines.
 """
 
 from experiments.tools.reproduce.experiment import (
