@@ -44,6 +44,9 @@ from decent.launcher import alone, secret_arguments
 from decent.launcher import resume as resuming
 from decent.observe import harm
 from decent.observe.curves import Curve
+from decent.observe.formatting import format_count
+from decent.observe.method import describe_method, planned_method
+from decent.observe.summary import has_failed
 from decent.simulation import unused
 from decent.topology import Topology
 from decent.topology.families import FAMILIES
@@ -92,14 +95,14 @@ class Plan:
     def title(self) -> str:
         """The first line of a run, such as "digits · 8 workers (graph: complete) · averaging over
         all workers (diloco, everyone)"."""
-        return self.title_with(observe.planned_method(self.config))
+        return self.title_with(planned_method(self.config))
 
     def title_with(self, method: MethodNames) -> str:
         """Describe the run and its averaging `method` in one line, for the start of the output."""
-        workers = observe.format_count(self.topology.n, "worker")
+        workers = format_count(self.topology.n, "worker")
         if self.config.can_grow and self.config.runtime.min_workers == 1:
             workers = "any number of workers"
-        how = observe.describe_method(method)
+        how = describe_method(method)
         return f"{self.name} · {workers} (graph: {method['graph']}) · {how}"
 
 
@@ -456,7 +459,7 @@ def _write_summary(
         path.unlink(missing_ok=True)
         what = f"cannot write {path}: {error.strerror}"
         summary["faults"].append({"worker": None, "at_s": None, "what": what})
-    failed = observe.has_failed(summary, plan.config.runtime.min_workers)
+    failed = has_failed(summary, plan.config.runtime.min_workers)
     return Result(folder, summary, not failed and not summary["interrupted"], outcome)
 
 

@@ -84,8 +84,8 @@ def plan(
     from rich.console import Group
     from rich.text import Text
 
-    from decent.observe import show_busy
     from decent.observe.console import make_console
+    from decent.observe.live import show_busy
     from decent.plan.forecast import forecast
     from decent.plan.models_sent import render_models_sent
     from decent.plan.render import render_forecast
@@ -126,9 +126,9 @@ def check_machine(
 
     Returns the exit code: 1 if the run would fail.
     """
-    from decent.observe import show_busy
     from decent.observe.console import make_console
     from decent.observe.formatting import make_label_table
+    from decent.observe.live import show_busy
     from decent.plan import machine
     from decent.topology.links import with_links
 

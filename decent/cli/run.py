@@ -20,7 +20,7 @@ import click
 from rich.console import Console
 
 from decent import config as configs
-from decent import execution, observe
+from decent import execution
 from decent.cli.options import RunOptions, Target, print_result
 from decent.errors import ConfigError, describe_exception
 from decent.execution import Engine, Plan, Result
@@ -29,10 +29,14 @@ from decent.files.run_folder import RunFolder
 from decent.inputs.script import NONE, Script
 from decent.launcher import resume as resuming
 from decent.launcher.capacity import workers_for_gpus
-from decent.observe.adapter import render_answers
+from decent.observe.adapter import code_to_load, render_answers
 from decent.observe.console import DisplayGuard, make_console
-from decent.observe.live import describe_statuses, progress_line
-from decent.observe.method import has_plain_view, is_default
+from decent.observe.formatting import format_count
+from decent.observe.live import LiveView, describe_statuses, progress_line
+from decent.observe.method import has_plain_view, is_default, planned_method
+from decent.observe.metrics import serve_metrics
+from decent.observe.result_tables import render_results
+from decent.observe.terminal.output import WorkerOutput
 from decent.observe.terminal.script_files import describe_script_files
 from decent.system import shell
 
@@ -194,7 +198,7 @@ def _write_report_if_long(result: Result) -> str:
 def _title_of_real_run(plan: Plan, method: MethodNames) -> str:
     if not is_default(method):
         return plan.title_with(method)
-    workers = observe.format_count(plan.topology.n, "worker")
+    workers = format_count(plan.topology.n, "worker")
     if 0 < (plan.config.runtime.min_workers or 0) < plan.topology.n:
         workers = f"up to {workers}"
     return f"{plan.name} · {workers}"
@@ -207,7 +211,7 @@ class RunTitle:
     for the first worker to report, and is repeated if a later report differs from it.
     """
 
-    def __init__(self, plan: Plan, view: observe.LiveView, console: Console) -> None:
+    def __init__(self, plan: Plan, view: LiveView, console: Console) -> None:
         self._plan = plan
         self._view = view
         self._console = console
@@ -247,16 +251,16 @@ def show_live_run(
         printed = workers if options.joins else range(first_worker, first_worker + 1)
     console = make_console(stderr=True)
     names = [plan.topology.name(me) for me in workers]
-    view = observe.LiveView(console, plan.title, names, folder=folder)
+    view = LiveView(console, plan.title, names, folder=folder)
     if not options.simulates:
-        method = observe.planned_method(plan.config)
+        method = planned_method(plan.config)
         view.is_plain = has_plain_view(method)
         view.title = _title_of_real_run(plan, method)
     is_single_guest = options.joins and options.workers == 1
-    output = observe.WorkerOutput(console, folder, printed, numbered=not is_single_guest)
+    output = WorkerOutput(console, folder, printed, numbered=not is_single_guest)
     title = RunTitle(plan, view, console)
     with (
-        observe.serve_metrics(options.metrics_port) as update_metrics,
+        serve_metrics(options.metrics_port) as update_metrics,
         output.offering_terminal(),
         view,
         output,
@@ -286,7 +290,7 @@ def print_summary(
         print_result(summary, as_json)
     else:
         with DisplayGuard(make_console(stderr=True), "the table of results"):
-            print_result(observe.render_results(summary, make_console().width), as_json)
+            print_result(render_results(summary, make_console().width), as_json)
             answers = render_answers(folder)
             if answers is not None:
                 print_result(answers, as_json)
@@ -302,7 +306,7 @@ def print_summary(
     if summary["how_to_merge"]:
         click.echo(summary["how_to_merge"], err=as_json)
     click.echo(f"run folder: {folder}", err=as_json)
-    code = observe.code_to_load(folder)
+    code = code_to_load(folder)
     if code:
         click.echo(f"\nto load the result:\n\n{textwrap.indent(code, '    ')}\n", err=as_json)
     workers = RunFolder(folder).existing_workers()

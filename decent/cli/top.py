@@ -42,13 +42,13 @@ def _watch_folder(folder: Path, as_json: bool) -> int:
     Raises RuntimeFault if it ended without a summary.
     """
     from decent import config as configs
-    from decent import observe
     from decent.cli.run import print_summary
     from decent.execution import STATUS_EVERY_S
     from decent.files.run_folder import RunFolder
     from decent.files.writing import is_locked, read_stored
     from decent.observe.console import make_console
-    from decent.observe.summary import read_summary
+    from decent.observe.live import LiveView
+    from decent.observe.summary import has_failed, read_summary
     from decent.observe.traces import check_run_folder
 
     check_run_folder(folder)
@@ -56,7 +56,7 @@ def _watch_folder(folder: Path, as_json: bool) -> int:
     config = configs.load(files.config)
     topology = config.make_topology()
     names = [topology.name(i) for i in range(topology.n)]
-    with observe.LiveView(make_console(stderr=True), folder.name, names, folder=folder) as view:
+    with LiveView(make_console(stderr=True), folder.name, names, folder=folder) as view:
         end_s = 0.0
         while (runs := is_locked(folder)) or (
             files.status.exists() and time.perf_counter() < end_s
@@ -73,7 +73,7 @@ def _watch_folder(folder: Path, as_json: bool) -> int:
         )
     summary = read_summary(files.summary)
     print_summary(summary, folder, as_json)
-    return int(summary["interrupted"] or observe.has_failed(summary, config.runtime.min_workers))
+    return int(summary["interrupted"] or has_failed(summary, config.runtime.min_workers))
 
 
 def _watch_address(address: str) -> None:
@@ -81,20 +81,21 @@ def _watch_address(address: str) -> None:
 
     Raises ConfigError if it does not answer the first request.
     """
-    from decent import observe
     from decent.execution import STATUS_EVERY_S
     from decent.observe.console import make_console
+    from decent.observe.live import LiveView
+    from decent.observe.metrics import fetch_statuses
 
-    statuses = observe.fetch_statuses(address)
+    statuses = fetch_statuses(address)
     if statuses is None:
         raise ConfigError(
             f"no run answers at {address}",
             remedy="start the run with --metrics-port, and check that the port can be reached",
         )
-    with observe.LiveView(make_console(stderr=True), address) as view:
+    with LiveView(make_console(stderr=True), address) as view:
         while statuses is not None:
             view(statuses)
             time.sleep(STATUS_EVERY_S)
-            statuses = observe.fetch_statuses(address)
+            statuses = fetch_statuses(address)
     message = "the run has ended, or the connection is lost"
     click.echo(f"{address} no longer answers: {message}", err=True)

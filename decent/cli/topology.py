@@ -70,8 +70,8 @@ def show(
       decent topology show wan8 --rate 0.04
       decent topology show ring -n 4 --link bandwidth=50Mbit --parameters 30e6 --step 2
     """
-    from decent.observe import show_busy
     from decent.observe.console import make_console
+    from decent.observe.live import show_busy
     from decent.observe.topology import as_dict, is_chi_2_slow, render_topology
     from decent.topology.graph import LARGEST_SPECTRUM
     from decent.topology.links import DEFAULT_LINK, update_link, with_links

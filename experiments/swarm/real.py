@@ -12,8 +12,8 @@ import psutil
 
 import decent
 from decent import config as configs
-from decent.dev.chaos import FaultSettings
 from decent.dev.chaos.churn import launch_with_churn
+from decent.dev.chaos.faults import FaultSettings
 from decent.dev.chaos.run import paced_config
 from decent.files.records import Status
 from decent.files.run_folder import RunFolder

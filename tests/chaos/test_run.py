@@ -16,9 +16,8 @@ from msgspec.structs import replace
 from decent import config as configs
 from decent.compat import add_format_number
 from decent.config import Config
-from decent.dev.chaos import FaultSettings, chaos_config, faults_for_run, run_chaos
-from decent.dev.chaos.faults import KINDS, RARE, SILENCING
-from decent.dev.chaos.run import undisturbed_loss
+from decent.dev.chaos.faults import KINDS, RARE, SILENCING, FaultSettings
+from decent.dev.chaos.run import chaos_config, faults_for_run, run_chaos, undisturbed_loss
 from decent.dev.chaos.verdict import NOT_FINITE
 from decent.errors import ConfigError
 from decent.simulation import simulate

@@ -11,10 +11,11 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from decent import execution, observe
+from decent import execution
 from decent.cli.run import RunTitle
 from decent.files.records import MethodNames
 from decent.inputs.script import Script
+from decent.observe.live import LiveView
 
 SCRIPT = """
 import torch
@@ -42,7 +43,7 @@ def title_in_a_log(script: Script) -> tuple[RunTitle, io.StringIO]:
     plan = execution.make_plan(None, [], script)
     log = io.StringIO()
     console = Console(file=log, force_terminal=False)
-    return RunTitle(plan, observe.LiveView(console, plan.title), console), log
+    return RunTitle(plan, LiveView(console, plan.title), console), log
 
 
 def test_the_line_of_a_task_is_printed_at_once() -> None:

@@ -13,7 +13,7 @@ from observe.outcomes import statuses
 from cli.conftest import decent
 from decent.errors import ConfigError
 from decent.files.records import Status
-from decent.observe import fetch_statuses, serve_metrics
+from decent.observe.metrics import fetch_statuses, serve_metrics
 
 
 @pytest.fixture

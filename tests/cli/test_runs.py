@@ -13,7 +13,7 @@ from decent import config as configs
 from decent.compat import add_format_number
 from decent.errors import CommunicatorError, ModelError
 from decent.inputs.script import Script
-from decent.observe import has_failed
+from decent.observe.summary import has_failed
 
 
 def only_run(here: Path) -> Path:

@@ -14,7 +14,7 @@ import decent
 from decent.files.records import HeldOut
 from decent.files.run_folder import RunFolder
 from decent.learning.task import load, option_names
-from decent.observe import code_to_load
+from decent.observe.adapter import code_to_load
 
 pytestmark = pytest.mark.usefixtures("preloaded")
 

@@ -12,9 +12,9 @@ import pytest
 import torch
 from torch import optim
 
-from decent import observe
 from decent.learning.disagreement import compare_setups, describe_setup
 from decent.model.model_file import load_state
+from decent.observe.summary import find_warnings
 from decent.system.fork_server import HASH_SEED, worker_variables
 from launcher.jobs import Job, config
 
@@ -90,7 +90,7 @@ torch.save(model.state_dict(), f"{decent.world().folder}/../{me}.pt")
 @pytest.mark.real
 def test_the_summary_names_the_differences(job: Job) -> None:
     outcome = job.run(config(2), SCRIPT, ["differ"])
-    warnings = observe.find_warnings(outcome)
+    warnings = find_warnings(outcome)
     assert sum("not in the model (of shape [3, 2])" in each for each in warnings) == 1
     assert sum("lr is 0.02 there, and 0.01 at worker 0" in each for each in warnings) == 1
 

@@ -10,7 +10,8 @@ import pytest
 
 from decent.launcher.resume import RunRecord
 from decent.launcher.supervisor import Supervisor
-from decent.observe import describe_faults, summarise
+from decent.observe import summarise
+from decent.observe.summary import describe_faults
 from launcher.jobs import SCRIPT, Job, alive, config
 
 ENDS = (

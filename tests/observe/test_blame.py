@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from decent.config import from_dict
-from decent.observe import describe_faults, find_warnings, summarise
+from decent.observe import summarise
+from decent.observe.summary import describe_faults, find_warnings
 from observe.outcomes import outcome
 
 SYMPTOMS = {

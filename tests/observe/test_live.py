@@ -8,8 +8,13 @@ import sys
 import pytest
 from rich.console import Console
 
-from decent.observe import LiveView, describe_statuses
-from decent.observe.live import SPARE_LINES, SpeedMeter, format_duration
+from decent.observe.live import (
+    SPARE_LINES,
+    LiveView,
+    SpeedMeter,
+    describe_statuses,
+    format_duration,
+)
 from observe.outcomes import statuses
 
 NAMES = [str(i) for i in range(8)]

@@ -12,10 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console
 
-from decent import observe
 from decent.files.machines import Machine, MembershipRecord, State, read_machines, write_machines
 from decent.launcher.machine.own import OwnMachine
 from decent.observe import machines
+from decent.observe.live import LiveView
 from decent.observe.report import markup
 
 
@@ -56,7 +56,7 @@ def test_names_and_arguments_are_only_text(name: str, arguments: list[str], widt
 
 def test_the_view_tells_who_comes_and_goes(tmp_path: Path) -> None:
     console = Console(file=StringIO(), width=100)
-    view = observe.LiveView(console, "run", clock=count().__next__, folder=tmp_path)
+    view = LiveView(console, "run", clock=count().__next__, folder=tmp_path)
     states: list[State] = ["starting", "training", "silent", "training", "lost", "training", "left"]
     for state in states:
         write_machines(tmp_path, [member("a", 0), member("b", 1, state), member("c", 2, "stopped")])
@@ -96,7 +96,7 @@ def test_a_default_run_has_one_row_for_each_machine(
 ) -> None:
     step = 0
     console = Console(file=StringIO(), width=80, height=24, force_terminal=True)
-    view = observe.LiveView(console, "run", clock=lambda: step / 10, folder=tmp_path)
+    view = LiveView(console, "run", clock=lambda: step / 10, folder=tmp_path)
     pair = [member("desk", 0, step=91, loss=0.5), member("l" * 32, 1, step=92, loss=0.6)]
     write_machines(tmp_path, pair)
     status = {"worker": 0, "state": "training", "steps": planned, "epoch_end": 200, "loss": 0.777}

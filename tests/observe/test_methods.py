@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 
 from decent import config as configs
-from decent.observe import describe_method, planned_method, summarise
+from decent.observe import summarise
 from decent.observe.console import make_console
+from decent.observe.method import describe_method, planned_method
 from decent.observe.result_tables import headline, render_results
 from decent.simulation import simulate
 from observe.outcomes import outcome

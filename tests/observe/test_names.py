@@ -17,8 +17,10 @@ from decent import observe
 from decent.cli import main
 from decent.observe import live, style
 from decent.observe.console import make_console
+from decent.observe.live import LiveView, show_busy
 from decent.observe.report import markup
 from decent.observe.report.measures import Plot
+from decent.observe.result_tables import render_results
 from observe.outcomes import outcome, statuses
 
 NAMES = ["rate[/s]", "error[mm]", "[bold]x", "host:x:1", "a$\\b$", "back\\[slash]"]
@@ -32,7 +34,7 @@ def test_names_stay_text_in_the_results(name: str, capsys: pytest.CaptureFixture
     ended["faults"][0]["what"] = f"fault {name}"
     summary = observe.summarise(config, config.make_topology(), ended, None)
     summary["workers"][0]["name"] = f"worker {name}"
-    make_console(width=200).print(observe.render_results(summary, 200))
+    make_console(width=200).print(render_results(summary, 200))
     printed = capsys.readouterr().out
     for role in ("merged", "fault", "worker"):
         assert f"{role} {name}" in printed
@@ -41,7 +43,7 @@ def test_names_stay_text_in_the_results(name: str, capsys: pytest.CaptureFixture
 @pytest.mark.parametrize("name", NAMES)
 def test_names_stay_text_in_the_live_view(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     console = make_console(width=200)
-    with observe.show_busy(console, f"busy {name}"), observe.LiveView(console, "run") as view:
+    with show_busy(console, f"busy {name}"), LiveView(console, "run") as view:
         view(statuses(1, doing=f"doing {name}"))
     console.print(view.render(statuses(1, name=f"worker {name}")))
     printed = capsys.readouterr().out
@@ -78,7 +80,7 @@ def test_a_broken_display_leaves_the_run_and_its_summary(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(live, "describe_statuses", lambda *_: 1 / 0)
-    monkeypatch.setattr(observe, "render_results", lambda *_: 1 / 0)
+    monkeypatch.setattr("decent.cli.run.render_results", lambda *_: 1 / 0)
     out = tmp_path / "run"
     command = ["simulate", "digits", "-n", "2", "--set", "steps=30", "-o", str(out)]
     done = CliRunner().invoke(main, command)

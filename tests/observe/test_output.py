@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from rich.console import Console
 
 from decent.files.worker_log import LOG_VARIABLE, say
-from decent.observe import WorkerOutput
+from decent.observe.terminal.output import WorkerOutput
 
 
 def console() -> tuple[Console, io.StringIO]:

@@ -9,8 +9,9 @@ import pytest
 from rich.console import Console, RenderableType
 
 from decent.config import from_dict
-from decent.observe import describe_faults, render_results, summarise
-from decent.observe.result_tables import describe_relayed
+from decent.observe import summarise
+from decent.observe.result_tables import describe_relayed, render_results
+from decent.observe.summary import describe_faults
 from decent.observe.topology import as_dict, render_topology
 from decent.topology import family, load
 from observe.outcomes import comparison, outcome

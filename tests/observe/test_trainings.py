@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from rich.console import Console
 
 from decent.experts.launch.live import TrainingSpeedMeter, TrainingsView, describe_trainings
-from decent.observe import progress_line
+from decent.observe.live import progress_line
 
 
 def trainings(second: float, count: int, places: int, steps: int, rate: float) -> list[Any]:

@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 from decent.config import from_dict
 from decent.files.run_folder import MERGED
 from decent.merge import sets
-from decent.observe import describe_faults, find_faults, find_warnings, summarise
+from decent.observe import summarise
+from decent.observe.summary import describe_faults, find_faults, find_warnings
 from decent.simulation import simulate
 
 Dict = dict[str, Any]

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from decent.observe import find_warnings
+from decent.observe.summary import find_warnings
 from decent.runtime.training_process.first_batch import Batches, FirstBatch, batch_digest
 
 DATA = torch.arange(12.0).view(6, 2)

@@ -27,6 +27,7 @@ from decent.files.records import Outcome
 from decent.inputs import finder
 from decent.inputs.script import Script
 from decent.learning.recipe import Recipe
+from decent.observe.summary import has_failed
 from decent.simulation import rounds, unused
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -284,7 +285,7 @@ def run(*words: str, has_files: bool = False) -> Run | None:
     found += [each.get("stats") for each in outcome["results"]]
     if outcome["faults"]:
         summary = observe.summarise(config, config.make_topology(), outcome)
-        found.append(observe.has_failed(summary, config.runtime.min_workers))
+        found.append(has_failed(summary, config.runtime.min_workers))
     return Run([*numbers_in(found)], files, find_unused(config, outcome))
 
 

@@ -79,11 +79,10 @@ def chaos(
     require_linux("decent dev chaos")
     from decent.cli import run
     from decent.cli.group import INTERRUPTED
-    from decent.dev.chaos import FaultSettings, chaos_config, run_chaos
     from decent.dev.chaos.churn import launch_with_churn
-    from decent.dev.chaos.faults import default_kinds, parse_kinds
+    from decent.dev.chaos.faults import FaultSettings, default_kinds, parse_kinds
     from decent.dev.chaos.render import render_chaos_result
-    from decent.dev.chaos.run import paced_config
+    from decent.dev.chaos.run import chaos_config, paced_config, run_chaos
     from decent.inputs.churn import read_churn
 
     own = options.RunOptions(**given)

@@ -55,11 +55,11 @@ def replay(run: Path, worker: int, until: str | None, out: Path | None) -> None:
     # Before numpy is imported: one thread, as in the run, adds numbers in the same order.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     from decent import config as configs
-    from decent import observe
     from decent.files.outputs import check_file, explaining_write_errors
     from decent.files.run_folder import RunFolder
     from decent.launcher import resume
     from decent.observe.console import make_console
+    from decent.observe.live import show_busy
     from decent.observe.traces import check_run_folder
     from decent.runtime.replay.recording import check_versions
 
@@ -74,7 +74,7 @@ def replay(run: Path, worker: int, until: str | None, out: Path | None) -> None:
 
     steps, at_s = (float(each or "inf") for each in match.groups())
     moment = replaying.StopCondition(worker, steps, at_s) if until else None
-    with observe.show_busy(make_console(stderr=True), "repeating the run"):
+    with show_busy(make_console(stderr=True), "repeating the run"):
         workers = replaying.replay(run, config, moment)
     rounded = any(each.rounded or each.models for each in workers)
     result = "the same messages" if rounded else "the same to the bit"

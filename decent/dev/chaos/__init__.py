@@ -4,8 +4,3 @@
 processes, to messages (`faulty_link`), and to a worker's updates (`task`). `run` does all of this,
 and `verdict` says whether the run has survived.
 """
-
-from decent.dev.chaos.faults import FaultSettings
-from decent.dev.chaos.run import chaos_config, faults_for_run, run_chaos
-
-__all__ = ["FaultSettings", "chaos_config", "faults_for_run", "run_chaos"]

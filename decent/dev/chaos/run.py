@@ -27,7 +27,7 @@ from decent.errors import ConfigError
 from decent.files.records import Outcome, Status
 from decent.files.writing import write_stored
 from decent.launcher import check_not_simulated, launch
-from decent.observe import find_warnings
+from decent.observe.summary import find_warnings
 from decent.simulation import simulate
 from decent.transport import configured
 
