@@ -98,7 +98,8 @@ def write_files_of_reader(page: Path, folder: Path) -> None:
     features = draws.uniform(-1, 1, (270, 13))
     dump_svmlight_file(features, features[:, 0] > 0, str(folder / "heart_scale"), zero_based=False)
     cell = {"cell_type": "code", "metadata": {}, "source": CELL}
-    (folder / "train.ipynb").write_text(json.dumps({"nbformat": 4, "cells": [cell]}))
+    notebook = {"nbformat": 4, "metadata": {}, "cells": [cell]}
+    (folder / "train.ipynb").write_text(json.dumps(notebook))
     (folder / "sft.yaml").write_text(SFT_SETTINGS)
     (folder / "chats").mkdir()
     rows = [json.dumps({"text": f"Twice {number} is {2 * number}."}) for number in range(40)]

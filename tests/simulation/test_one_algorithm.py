@@ -24,7 +24,7 @@ FRAME = pd.DataFrame(X, columns=[*"abcd"])
 WRITERS = {
     "libsvm": lambda path: dump_svmlight_file(X, Y, str(path), zero_based=False, comment="iris"),
     "index": lambda path: FRAME.assign(target=Y).to_csv(path),
-    "first": lambda path: FRAME.assign(Label=Y).iloc[:, [4, 0, 1, 2, 3]].to_csv(path, index=False),
+    "first": lambda path: FRAME.assign(Target=Y).iloc[:, [4, 0, 1, 2, 3]].to_csv(path, index=False),
     "german": lambda path: FRAME.assign(y=Y).to_csv(path, sep=";", decimal=",", index=False),
     "words": lambda path: FRAME.assign(label=np.array(["no", "yes"])[Y]).to_csv(path),
     "bare": lambda path: np.savetxt(path, np.c_[X, Y]),
@@ -37,7 +37,7 @@ def simulate(name: str | None, folder: Path, **options: Any) -> Any:
     return decent.run(name, folder, workers=workers, simulate=True, settings=settings).summary
 
 
-@pytest.mark.filterwarnings("ignore:.*the last column is read as the target")
+@pytest.mark.filterwarnings("ignore:.*no column called target")
 @pytest.mark.parametrize("form", WRITERS)
 @pytest.mark.parametrize("workers", [1, 8])
 def test_the_optimum_of_a_file_is_that_of_scikit_learn(
@@ -57,7 +57,7 @@ def test_the_optimum_of_a_file_is_that_of_scikit_learn(
     ("text", "error"),
     [
         ("", "no rows of numbers"),
-        ("a,y\n1,0\n,1\n2,1", "line 3 does not have 2 numbers"),
+        ("a,y\n1,0\n,1\n2,1", "line 3, column .a., has no value"),
         ("1 1:2\n2 1:3\n3 1:4", "3 different labels"),
         ("1 1:2\n0 99999999:3", "the limits are"),
         ("1 1:nan\n0 1:3", "not finite"),

@@ -131,8 +131,7 @@ def set_aside_without_cutting(
 @given(st.integers(0, 2), st.sampled_from([None, 4000.0]), st.integers(0, 1000))
 def test_what_is_set_aside_is_not_lost(lag: int, uplink_bps: float | None, seed: int) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(drift.DriftCorrection, "gain", 1.0)
-        patch.setattr(drift.DriftCorrection, "lr_factor", 1.0)  # `oppose` has no rate to lower
+        patch.setattr(drift, "LR_FACTOR", 1.0)  # `oppose` has no rate to lower
         patch.setattr(drift, "DELAY_TO_BEGIN", 10.0)
         patch.setattr(drift, "DELAY_TO_END", 10.0)
         patch.setattr(drift, "next_error_feedback", set_aside_without_cutting)
