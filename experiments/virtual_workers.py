@@ -10,6 +10,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -17,6 +18,7 @@ import torch
 from decent import config as configs
 from decent.learning.fingerprint import declared_fingerprint
 from decent.learning.scaled_rates import ScaledRates, joint_lr_scaling_power
+from decent.learning.site_statistics import SiteStatistics
 from decent.simulation.cluster import Cluster, Fault, Pace
 from decent.simulation.network import Network
 from decent.topology import Link
@@ -24,6 +26,7 @@ from decent.transport import configured
 from decent.worker import Packet, Worker
 from decent.worker.gossip.edge import PIECES
 from decent.worker.handover import ModelCopyLag
+from decent.worker.memos import STATISTICS
 from decent.worker.slots import Array
 from decent.worker.wire.messages import GROUP, Mix, Part, Training
 
@@ -115,6 +118,9 @@ def train(
     for worker in workers:
         data = declared_fingerprint(config, worker.me)
         worker.run_progress.training = Training(steps, data=data, part=part)
+    statistics = []
+    if config.work.data == "private":
+        statistics += [_site_statistics(worker, len(workers)) for worker in workers]
 
     def step(worker: Worker) -> None:
         learner = learners[worker.me]
@@ -158,6 +164,13 @@ def train(
     prompt = sum(each.context.stats.prompt_steps for each in workers) / steps / len(workers)
     end_s = cluster.now_s - stepped_s[0]
     return Outcome(model, cluster.now_s, network.bytes_carried, connections, prompt, end_s)
+
+
+def _site_statistics(worker: Worker, sites: int) -> SiteStatistics:
+    others = [each for each in range(sites) if each != worker.me]
+    memos = worker.memos
+    send = partial(memos.send, others, STATISTICS)
+    return SiteStatistics(worker.me, send, memos.statistics.take, memos.chunk_bytes)
 
 
 def _death(worker: int, at_s: float) -> Fault:

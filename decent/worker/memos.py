@@ -18,6 +18,8 @@ ROOM = 1 << 22
 """bytes that are kept of each peer, until training takes them"""
 OVERHEAD = 256
 """bytes that each memo counts in addition"""
+STATISTICS = 2**63 - 1
+"""the name of the memos with the statistics of sites, which are kept and taken apart from others"""
 
 
 class ReceivedMemo(NamedTuple):
@@ -26,20 +28,43 @@ class ReceivedMemo(NamedTuple):
     content: bytes
 
 
+class Inbox:
+    """Memos that training has yet to take. `arrivals` counts all that were ever kept."""
+
+    def __init__(self) -> None:
+        self.arrivals = 0
+        self._received: list[ReceivedMemo] = []
+        self._stored_bytes = Counter[int]()
+
+    def add(self, peer: int, memo: ReceivedMemo) -> None:
+        """Keep a memo that `peer` has brought, if there is room."""
+        self._stored_bytes[peer] += len(memo.content) + OVERHEAD
+        if self._stored_bytes[peer] <= ROOM:
+            self._received.append(memo)
+            self.arrivals += 1
+
+    def take(self) -> list[ReceivedMemo]:
+        """Return the memos that have come since the last call."""
+        received = self._received
+        self._received = []
+        self._stored_bytes.clear()
+        return received
+
+
 class Memos:
     """Sends and keeps the memos of one worker. Its messages carry at most `chunk_bytes`."""
 
     def __init__(self, context: Context, peers: Peers, chunk_bytes: int) -> None:
         self._context = context
         self._peers = peers
-        self._chunk_bytes = chunk_bytes
-        self._received: list[ReceivedMemo] = []
-        self._stored_bytes = Counter[int]()
+        self.chunk_bytes = chunk_bytes
+        self._results = Inbox()
+        self.statistics = Inbox()
 
     def send(self, receivers: Iterable[int], name: int, content: bytes) -> None:
         """Send a memo to those of the `receivers` that are alive, if it fits into a message."""
         me = self._context.me
-        for worker in receivers if len(content) <= self._chunk_bytes else ():
+        for worker in receivers if len(content) <= self.chunk_bytes else ():
             self._pass_on(me, worker, name, content, m.MAX_REPORTS)
 
     def _pass_on(self, sender: int, receiver: int, name: int, content: bytes, hops: int) -> None:
@@ -55,13 +80,9 @@ class Memos:
             if memo.hops:
                 self._pass_on(sender, receiver, memo.name, content, memo.hops - 1)
             return
-        self._stored_bytes[memo.src] += len(content) + OVERHEAD
-        if self._stored_bytes[memo.src] <= ROOM:
-            self._received.append(ReceivedMemo(sender, memo.name, content))
+        inbox = self.statistics if memo.name == STATISTICS else self._results
+        inbox.add(memo.src, ReceivedMemo(sender, memo.name, content))
 
     def take(self) -> list[ReceivedMemo]:
-        """Return the memos that have come since the last call."""
-        received = self._received
-        self._received = []
-        self._stored_bytes.clear()
-        return received
+        """Return the memos that have come since the last call, except the `statistics`."""
+        return self._results.take()

@@ -40,7 +40,7 @@ from decent.worker.contacts.history import ContactHistory
 from decent.worker.contacts.observer import Observer
 from decent.worker.contacts.ratio import RatioWait
 from decent.worker.means.reduction import FIRST_MEAN, TreeAllReduce
-from decent.worker.memos import Memos
+from decent.worker.memos import STATISTICS, Memos
 from decent.worker.methods import make_method
 from decent.worker.methods.base import WorkerParts
 from decent.worker.methods.mixing_meter import MixingMeter
@@ -488,7 +488,8 @@ class Worker:
             self.parcels.receive(packet)
         elif isinstance(message, m.Memo):
             assert packet.payload is not None
-            if self.run_progress.training.part is not None:  # only an unchanged script takes them
+            # Only an unchanged script takes the other memos.
+            if message.name == STATISTICS or self.run_progress.training.part is not None:
                 self.memos.receive(message, packet.payload.tobytes())
         elif isinstance(message, m.Stepped):
             self.wait.hear(message)

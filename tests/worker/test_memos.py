@@ -21,3 +21,14 @@ def test_a_peer_fills_only_its_own_room() -> None:
     for sender in [1] * 10 + [2]:
         kept.receive(Memo(sender, 0, 0, name=0), bytes(memos.ROOM // 4))
     assert [each.sender for each in kept.take()] == [1, 1, 1, 2]
+
+
+def test_statistics_of_sites_are_kept_apart_and_by_any_worker() -> None:
+    c = make(3).run(1)
+    c.workers[1].run_progress.training = Training(part=Part())
+    c.workers[0].memos.send([1, 2], memos.STATISTICS, b"means")
+    c.workers[0].memos.send([1, 2], 5, b"result")
+    c.run(2)
+    assert c.workers[1].memos.take() == [(0, 5, b"result")]
+    for me in 1, 2:
+        assert c.workers[me].memos.statistics.take() == [(0, memos.STATISTICS, b"means")]

@@ -252,6 +252,8 @@ class Communicator:
                 worker.memos.send(receivers, name, content)
             case commands.AskForMemos():
                 self._send_to_training(answers.Memos(worker.memos.take()))
+            case commands.AskForStatistics():
+                self._send_to_training(answers.Memos(worker.memos.statistics.take()))
 
             case commands.TakeMean():
                 self._begin_all_reduce(command)
@@ -347,6 +349,7 @@ class Communicator:
     def _report_to_training(self, now_s: float) -> None:
         """Send the training process any pending results, and publish the statistics."""
         self._deliver_parcels(now_s)
+        self.shared.statistics_arrivals[0] = self.worker.memos.statistics.arrivals
         if self.worker.context.fatal is not None:
             raise self.worker.context.fatal
         if not self._ready and self.worker.ready:

@@ -85,6 +85,10 @@ class AskForMemos(_Command, tag="memos"):
     """Answered by `Memos`."""
 
 
+class AskForStatistics(_Command, tag="statistics"):
+    """Answered by `Memos`, with those that carry the statistics of sites."""
+
+
 # means over all workers
 
 
@@ -161,6 +165,7 @@ Command = (
     | ExchangeParcels
     | SendMemo
     | AskForMemos
+    | AskForStatistics
     | TakeMean
     | OwnModelCopied
     | Meet

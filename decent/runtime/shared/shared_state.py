@@ -116,6 +116,8 @@ class SharedState:
         self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=120)
         self._lr_factor = np.frombuffer(memory, np.float64, 1, offset=1016)
         self._lead = np.frombuffer(memory, np.float64, 1, offset=1008)
+        self.statistics_arrivals = np.frombuffer(memory, np.int64, 1, offset=992)
+        """how many memos with the statistics of sites have come; written by the communicator"""
         self.residual = np.frombuffer(memory, np.float64, slots, offset=1024)
         self.state: np.ndarray[Any, Any] = np.frombuffer(
             memory, dtype, slots * values, offset=self.start

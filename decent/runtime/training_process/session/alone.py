@@ -13,6 +13,7 @@ import torch
 from torch import distributed, nn
 
 from decent.files.records import Status
+from decent.learning.site_statistics import SiteStatistics
 from decent.model.run_adapters import merge_adapters
 from decent.model.vector import Layout, load_vector, to_vector
 from decent.runtime.data.leases import Neighbour
@@ -48,6 +49,8 @@ class Session:
     """this worker's weight in the merge, if a communicator has decided it"""
     joined_at = 0
     """the run's step when this worker was ready"""
+    site_statistics: SiteStatistics | None = None
+    """what the sites tell each other; None unless the workers have private data"""
 
     def __init__(self, world: World, model: nn.Module, uses_process_group: bool = True) -> None:
         self._model = model

@@ -19,6 +19,7 @@ from decent.files.records import Status
 from decent.files.worker_log import say
 from decent.learning import disagreement
 from decent.learning.optimizer import check_step_size
+from decent.learning.site_statistics import SiteStatistics
 from decent.model.inventory import ParameterInventory
 from decent.model.run_adapters import has_adapters
 from decent.model.vector import load_vector, to_vector
@@ -44,7 +45,7 @@ from decent.schedule import Continuous
 from decent.transport import configured
 from decent.worker import CheckpointSpan, Limits
 from decent.worker.ledger.probes import RandomProjections, StepMeter
-from decent.worker.memos import ReceivedMemo
+from decent.worker.memos import STATISTICS, ReceivedMemo
 from decent.worker.wire import messages as m
 
 ANSWER_S = 30.0
@@ -154,6 +155,15 @@ class PeerSession(Session):
         self.step_end = StepEnd(world, self.limits, *parts, self._hooks, self._lock)
         self.common_model = CommonModelAccess(world, self._spec, *parts, self._lock, meanwhile)
         self._means = Means(world, shared, self._communicator)
+        self._statistics_arrivals = 0
+        if world.config.work.data == "private":
+            others = [each for each in range(spec.topology.n) if each != world.me]
+            self.site_statistics = SiteStatistics(
+                world.me,
+                lambda content: self.send_memo(others, STATISTICS, content),
+                self._take_statistics,
+                self.limits.chunk * shared.state.itemsize,
+            )
         self._hooks.register()
 
     def _make_model_sync(
@@ -339,6 +349,14 @@ class PeerSession(Session):
     def take_memos(self) -> list[ReceivedMemo]:
         """Return the peers' memos that have come since the last call."""
         return self._communicator.ask(commands.AskForMemos(), answers.Memos).memos
+
+    def _take_statistics(self) -> list[ReceivedMemo]:
+        """Return the sites' new memos. The communicator is asked only if it has some."""
+        arrivals = int(self._shared.statistics_arrivals[0])
+        if arrivals == self._statistics_arrivals:
+            return []
+        self._statistics_arrivals = arrivals
+        return self._communicator.ask(commands.AskForStatistics(), answers.Memos).memos
 
     def shared_parameters(self) -> dict[int, torch.Tensor]:
         """Return each parameter's part of the shared vector, by the parameter's `id`."""
