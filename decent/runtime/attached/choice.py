@@ -89,6 +89,10 @@ def whole_batches(because: str, remedy: str = FEWER_STEPS) -> StepSplit:
     return StepSplit(SplitMode.NOTHING, because=because, remedy=remedy)
 
 
+OWN_DATA = whole_batches("each site trains on its own data")
+"""for a run of sites, in which the user expects nothing else"""
+
+
 def choose_step_split(
     sources: Sequence[LoaderUsage],
     accumulated: int,

@@ -86,6 +86,7 @@ class StepDivision:
         self._awaited_s = -math.inf  # when it last waited for a peer
         self._gossip = gossip
         self._world = gossip.world
+        self._is_site = gossip.world.config.work.data == "private"
         self._chooser = chooser
         self._positions = chooser.positions
         self._model = model
@@ -205,10 +206,9 @@ class StepDivision:
             self._gossip.set_data(private_fingerprint(self._world.me))
         elif sources and isinstance(sources[0].dataset, Sized):
             self._gossip.set_data(fingerprint(sources[0].dataset))
-            if self._world.config.work.data != "private":
+            if not self._is_site:
                 self._data_digest = fingerprint_of_attributes(sources[0].dataset)
-        is_private = self.has_privacy or self._world.config.work.data == "private"
-        if self._world.n > 1 and not (is_private or self._data_digest):
+        if self._world.n > 1 and not (self.has_privacy or self._is_site or self._data_digest):
             self._say_once(agreement.DATA_UNSEEN)
 
     @property
@@ -223,6 +223,8 @@ class StepDivision:
 
     def _choose_split(self, sources: Sequence[LoaderUsage], accumulated: int) -> StepSplit:
         world = self._world
+        if self._is_site:
+            return choice.OWN_DATA
         because = self.stored.whole_because or world.limits.get(
             "whole_because", world.whole_because
         )
@@ -271,7 +273,9 @@ class StepDivision:
             self._take_whole_batches(chosen.because)
         else:
             self._divide(chosen)
-        text = chosen.describe(world.n) if world.n > 1 else "it is the only worker"
+        text = chosen.because if self._is_site else chosen.describe(world.n)
+        if world.n == 1:
+            text = "it is the only worker"
         if self.choice is None:
             text = f"attached to {self._framework.name}; {text}"
         say(f"worker {world.me}: {text}")
@@ -291,7 +295,7 @@ class StepDivision:
         self._chooser.take_whole(time.perf_counter())
         if self._framework.can_skip and world.rejoins:
             self._chooser.skips_to = max(self._chooser.skips_to, self._positions.lead)
-        if world.n > 1:
+        if world.n > 1 and not self._is_site:
             self.stored.whole_because = because
             if world.config.work.batches == "auto" and not (world.config.apart or self.has_privacy):
                 self._gossip.note(whole_because=because)
@@ -439,7 +443,8 @@ class StepDivision:
         self.after_exchange()
         ahead = self._chooser.ahead
         for text in self.agreement.compare(peers, own.is_whole, ahead, own.tenure.since):
-            self._say_once(text)
+            if text in agreement.NEVER_REPAIRED or not self._is_site:
+                self._say_once(text)
         if self._data_digest and gossip.peers_with_other_data():
             self._say_once(agreement.OTHER_DATA)
         self._loaders.numbers.diverged.update(GENERATORS[k] for k in self.agreement.diverged)

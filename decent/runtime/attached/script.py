@@ -384,9 +384,7 @@ class ScriptObserver:
             factor = training.gradient_factor
             if factor > 1 and not (Terms(loss).have_samples or _has_parameters(loss)):
                 factor = 1.0  # it only hands on cached gradients, which have the factor already
-        world = here()
-        may_divide = world.n > 1 and world.config.work.batches == "auto"
-        if may_divide and current is not None and current.is_cut_known:
+        if _may_divide(here()) and current is not None and current.is_cut_known:
             losses = current.source.losses
             of_sum = losses.before_backward(loss, call, current.cut.size, current.cut.whole)
             if losses.needs_other_size:
@@ -432,9 +430,8 @@ class ScriptObserver:
     @property
     def size_that_may_shrink(self) -> int | None:
         """The samples of the present batch, if later steps are likely to get only a part."""
-        world = here()
         current = self.loaders.current
-        may_divide = world.n > 1 and world.config.work.batches == "auto"
+        may_divide = _may_divide(here())
         is_first_step = self.is_observed and self.training is None and torch.is_grad_enabled()
         if current is None or not (may_divide and is_first_step) or self.framework.accumulated > 1:
             return None
@@ -650,6 +647,11 @@ class ScriptObserver:
             if self._start_s is not None:
                 sooner["start_s"] = round(self._start_s, 2)
             here().report({"sooner": sooner})
+
+
+def _may_divide(world: World) -> bool:
+    work = world.config.work
+    return world.n > 1 and work.batches == "auto" and work.data != "private"
 
 
 def _has_parameters(loss: Tensor) -> bool:
