@@ -139,6 +139,7 @@ def run(
     workers: int | None = None,
     settings: Mapping[str, Any] | Iterable[str] = (),
     arguments: Sequence[str] = (),
+    private: bool = False,
     simulate: bool = False,
     compare: bool = False,
     resume: str | Path | None = None,
@@ -154,6 +155,7 @@ def run(
     `settings` change keys of the configuration: {"topology.rate": 0.1} or ["topology.rate=0.1"].
     `task`, `schedule` and `topology` are such keys too. They may be names or objects, such as a
     class, a generator function and a graph of NetworkX; so may a method or a compressor.
+    `private` makes each worker a site with data of its own, like `--private`.
 
     `out` is the folder for the results, which must be new or empty; by default runs/NAME-TIME.
     `simulate` trains in virtual time in this process, like `decent simulate`. `compare` adds the
@@ -172,6 +174,8 @@ def run(
         )
     chosen = _settings_as_strings({"task": task, "schedule": schedule, "topology": topology})
     settings = [*chosen, *_settings_as_strings(settings)]
+    if private:
+        settings.append('work.data="private"')
     words = [*settings]
     if isinstance(config, Mapping):
         config = with_names(config)

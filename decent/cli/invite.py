@@ -36,6 +36,10 @@ MOST_NAMES = 8
 """the most file names in one sentence"""
 WIDTH = 80
 """the columns at which sentences are wrapped"""
+PRIVATE_RUN = (
+    "This run is private: each site trains on its own data, which stay there. The others see the "
+    "updates of its model. A site adds its own arguments for the script after --"
+)
 
 
 @click.command(short_help="Show a run's invitation; accept or remove a machine.")
@@ -197,8 +201,9 @@ def _run_as_inviter(
         return ["decent", "launch", *([] if own.out else ["-o", str(folder)]), *command]
 
     def on_complete(offer: OfferedRun) -> None:
-        _print_files(offer, offering.data, plan.config.script.arguments)
-        _print_invitation(participant)
+        is_private = plan.config.work.data == "private"
+        _print_files(offer, offering.data, plan.config.script.arguments, is_private)
+        _print_invitation(participant, is_private)
         entrance.map_port_unless_nearby(invite.places or plan.config.places, _print_notice)
 
     with stop_signals_as_interrupts(), ExitStack() as stack:
@@ -325,7 +330,9 @@ def outermost_paths(paths: Sequence[str]) -> list[str]:
     return [path for path in paths if folders.isdisjoint(Path(path).parents)]
 
 
-def _print_files(offer: OfferedRun, data: OutgoingFiles, arguments: Sequence[str]) -> None:
+def _print_files(
+    offer: OfferedRun, data: OutgoingFiles, arguments: Sequence[str], is_private: bool
+) -> None:
     """Print which source files and data the joining machines receive, and which they do not."""
     from decent.inputs import credentials
     from decent.system import shell
@@ -346,7 +353,8 @@ def _print_files(offer: OfferedRun, data: OutgoingFiles, arguments: Sequence[str
         needed = outermost_paths(unsent)
         words = [word for path in needed[:MOST_NAMES] for word in ("--send", path)]
         lines.append(f"Others do not receive {_list_names(needed)}.")
-        lines.append(f"  To send what they need, add: {make_printable(shell.quote(*words))}")
+        if not is_private:
+            lines.append(f"  To send what they need, add: {make_printable(shell.quote(*words))}")
     for path in paths:
         if path not in unsent:
             lines.append(
@@ -364,7 +372,7 @@ def _print_files(offer: OfferedRun, data: OutgoingFiles, arguments: Sequence[str
         print("\n" + "\n".join(lines), file=sys.stderr)
 
 
-def _print_invitation(participant: Participant) -> None:
+def _print_invitation(participant: Participant, is_private: bool) -> None:
     """Print the `decent join` command for others, and from which networks it works."""
     from decent.launcher.servers import accepts_connections, parse_valid_addresses
 
@@ -372,6 +380,8 @@ def _print_invitation(participant: Participant) -> None:
     entrance = participant.entrance
     command = f"\nTo train together, others run this line:\n\n  decent join {line}\n"
     lines = ["They need your version of decent, from its repository (not from PyPI)."]
+    if is_private:
+        lines.insert(0, PRIVATE_RUN)
     lines.append(f"They have to reach {' or '.join(line.addresses)}.")
     if entrance.describe_who_can_join() and not participant.offer.has_relay:
         lines.append(entrance.describe_who_can_join())

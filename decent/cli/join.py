@@ -16,6 +16,7 @@ import click
 
 from decent import __version__
 from decent.cli import options
+from decent.cli.invite import PRIVATE_RUN
 from decent.cli.options import RunOptions
 from decent.errors import ConfigError, InputError, RuntimeFault
 from decent.files.text_files import make_printable
@@ -340,6 +341,8 @@ def _ask_for_consent(
     if offer.has_code:
         _show_files(offer, [*found.terms.arguments, *arguments])
         click.echo(f"\nAll of it is in {workplace.sources}", err=True)
+    if found.terms.settings.get("work.data") == "private":
+        click.echo(PRIVATE_RUN, err=True)
     _show_downloads(workplace, environment)
     if environment is not None:
         needs = structs.replace(needs, libraries=[each for each in needs.libraries if not each.pin])

@@ -120,9 +120,10 @@ def _count_or_any(ctx: click.Context, option: click.Parameter, text: Any) -> flo
 @click.option(
     "--wait",
     "wait_for",
-    type=options.COUNT,
+    type=click.IntRange(min=0),
     metavar="N",
-    help="With --invite: begin to train only when N other machines have joined.",
+    help="With --invite: begin to train only when N other machines have joined.  [0; with "
+    "--private, all]",
 )
 @click.option(
     "--send",
@@ -173,6 +174,7 @@ def launch(
       decent launch run.toml -m package.train --epochs 3
       decent launch --resume runs/digits-20260101-120000
       decent launch --invite 3 --send photos train.py
+      decent launch --invite 2 --private train.py --data ours/
       decent launch --hosts berlin:2,me@10.0.0.7:4 train.py
       decent launch --engine slurm -n 8 train.py
     """
@@ -211,9 +213,10 @@ def launch(
     if places:
         target, script = config_and_script(targets, module, ctx.meta[SCRIPT_ARGUMENTS])
         ours, others = ctx.meta[COMMAND_LINE]
-        invite = InviteOptions(
-            None if places == math.inf else int(places), rendezvous, wait_for or 0, maps_port, data
-        )
+        count = None if places == math.inf else int(places)
+        if wait_for is None and run.configuration_of(target, own, script).work.data == "private":
+            wait_for = count
+        invite = InviteOptions(count, rendezvous, wait_for or 0, maps_port, data)
         ctx.exit(launch_with_invitation(invite, target, own, script, [*ours, *others]))
     machines = parse_hosts(hosts) if hosts else []
     say = partial(click.echo, err=True)

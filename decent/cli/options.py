@@ -243,6 +243,7 @@ class RunOptions:
     averaging: str | None = None
     codec: str | None = None
     method: str | None = None
+    private: bool = False
     insecure: bool = False
     record: bool = False
     restarts: int | None = None
@@ -267,6 +268,8 @@ class RunOptions:
             value = getattr(self, flag_name(key))
             if value is not None and value is not False:
                 overrides.append(f"{key}={json.dumps(value)}")
+        if self.private:
+            overrides.append('work.data="private"')
         if self.deadline is not None:
             overrides.append(f'work.until="{self.deadline.isoformat(timespec="seconds")}"')
         return overrides
@@ -327,6 +330,12 @@ processes = option_group(
         "module",
         metavar="MODULE",
         help="Run a Python module as the script. Words after it are its arguments.",
+    ),
+    click.option(
+        "--private",
+        is_flag=True,
+        help="Each worker is a site with data of its own, which stay there. All get one model.  "
+        '[work.data = "private"]',
     ),
     run,
     click.option(

@@ -543,8 +543,7 @@ def _warn_of_different_datasets(results: list[WorkerResult]) -> list[str]:
             return [
                 f"workers {one} and {other} have {samples} samples each, but not the same. If they "
                 "have split one data set at random, each has trained on test data of the other: "
-                "give the split a fixed seed. If the data differ on purpose, --set "
-                "work.data=private"
+                "give the split a fixed seed. If the data differ on purpose, use --private"
             ]
     return []
 

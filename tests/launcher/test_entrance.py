@@ -95,7 +95,7 @@ def test_an_invitation_warns_only_if_something_fails_that_the_user_wants(
             offer=SimpleNamespace(has_relay=False),
             network=SimpleNamespace(is_open=True),
         )
-        _print_invitation(participant)
+        _print_invitation(participant, is_private=False)
     text = capsys.readouterr().err
     assert ("warning" in text) == ("Tailscale" in text) == (wants_port or in_wsl)
     assert text.lower().count("only machines in this network can join") == 1

@@ -27,7 +27,7 @@ OTHER_BATCH = (
 OTHER_DATA = (
     "the workers have different training sets. If they come from a random split of the same data, "
     "each worker trains on the others' validation samples, and validation results are too good. "
-    "Give the split a fixed seed. If the data are meant to differ, use --set work.data=private"
+    "Give the split a fixed seed. If the data are meant to differ, use --private"
 )
 DATA_UNSEEN = (
     "decent cannot compare the workers' training sets. If the script splits its data at random, "

@@ -65,7 +65,7 @@ def describe_drift(stats: Mapping[str, Any]) -> str:
         return ""
     if stats.get("wants_drift_correction"):
         return (
-            "schedule.correct_drift has no effect. It needs work.data=private, SGD with momentum, "
+            "schedule.correct_drift has no effect. It needs --private, SGD with momentum, "
             "machines of similar speed, and steps that take longer than a message"
         )
     if 2 * stats.get("opposed_rounds", 0) > max(ROUNDS_TO_ADVISE, stats.get("means") or 0):
