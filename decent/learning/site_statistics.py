@@ -20,8 +20,9 @@ from torch import Tensor
 
 from decent.worker import memos
 
-HEADER = struct.Struct("<IIIId")
-"""begins each memo: the topic, the sender's count of tellings, the part and their number, weight"""
+HEADER = struct.Struct("<IIIId?")
+"""begins each memo: the topic, the sender's count of tellings, the part and their number, the
+weight, and whether the values are bytes"""
 MAX_TOPICS = 16
 """that are kept of each site"""
 MAX_BYTES = 2 * memos.ROOM
@@ -59,16 +60,17 @@ class SiteStatistics:
         """by site and topic, the number of the telling that is arriving, and its parts"""
 
     def tell(self, topic: str, values: Tensor | np.ndarray, weight: float) -> None:
-        """Send this site's `values` to the others, unless some are not finite."""
+        """Send this site's `values` to the others, unless some are not finite. Bytes stay bytes."""
+        are_bytes = torch.as_tensor(values).dtype == torch.uint8
         flat = torch.as_tensor(values).detach().to("cpu", torch.float32, copy=True).flatten()
         key = zlib.crc32(topic.encode())
         if not self._keep(key, self.me, Told(flat, weight)):
             return
         self._tellings += 1
-        content = flat.numpy().astype("<f4").tobytes()
+        content = flat.numpy().astype("u1" if are_bytes else "<f4").tobytes()
         starts = range(0, len(content), self._part_bytes)
         for part, start in enumerate(starts):
-            header = HEADER.pack(key, self._tellings, part, len(starts), weight)
+            header = HEADER.pack(key, self._tellings, part, len(starts), weight, are_bytes)
             self._send(header + content[start : start + self._part_bytes])
 
     def latest(self, topic: str) -> dict[int, Told]:
@@ -86,7 +88,7 @@ class SiteStatistics:
         return {site: told[site] for site in sorted(told) if len(told[site].values) == size}
 
     def _receive(self, site: int, content: bytes) -> None:
-        key, telling, part, count, weight = HEADER.unpack_from(content)
+        key, telling, part, count, weight, are_bytes = HEADER.unpack_from(content)
         topics = self._parts[site]
         is_known = key in topics or len(topics) < MAX_TOPICS
         if not is_known or part >= count or count * len(content) > MAX_BYTES:
@@ -98,8 +100,8 @@ class SiteStatistics:
         if len(parts) == count:
             whole = b"".join(parts[each] for each in sorted(parts))
             parts.clear()
-            if len(whole) % 4 == 0:
-                values = np.frombuffer(whole, "<f4").astype(np.float32)
+            if are_bytes or len(whole) % 4 == 0:
+                values = np.frombuffer(whole, "u1" if are_bytes else "<f4").astype(np.float32)
                 self._keep(key, site, Told(torch.from_numpy(values), weight))
 
     def _keep(self, key: int, site: int, told: Told) -> bool:

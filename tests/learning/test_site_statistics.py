@@ -53,7 +53,7 @@ def test_unusable_values_are_left_out(values: list[float], weight: float) -> Non
     sender.tell("a", torch.ones(2), 1.0)
     topic = HEADER.unpack_from(wire.pop())[0]
     content = torch.tensor(values, dtype=torch.float32).numpy().tobytes()
-    wire.append(HEADER.pack(topic, 2, 0, 1, weight) + content)
+    wire.append(HEADER.pack(topic, 2, 0, 1, weight, False) + content)
     assert list(reader.latest("a")) == [1]
 
 
