@@ -171,6 +171,10 @@ class NoOtherWorker(RuntimeFault):
     """In a run of several workers, this one has exchanged or merged with no other."""
 
 
+class SiteMissing(RuntimeFault):
+    """A site with private data has stayed away, and the others may not go on without it."""
+
+
 class PeerError(DecentError):
     """A peer made an error."""
 

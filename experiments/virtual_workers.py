@@ -28,7 +28,7 @@ from decent.worker.gossip.edge import PIECES
 from decent.worker.handover import ModelCopyLag
 from decent.worker.memos import STATISTICS
 from decent.worker.slots import Array
-from decent.worker.wire.messages import GROUP, Mix, Part, Training
+from decent.worker.wire.messages import GROUP, Mix, Part, Site, Training
 
 JITTER = 0.03
 """of the duration of a step"""
@@ -99,6 +99,8 @@ def train(
     pieces: int = PIECES,
     shapes: tuple[tuple[int, ...], ...] = (),
     deaths: int = 0,
+    lengths: Sequence[int] = (),
+    samples: Sequence[int] = (),
     before_step: Callable[[Worker], None] = lambda worker: None,
     **limits: Any,
 ) -> Outcome:
@@ -109,15 +111,19 @@ def train(
     of a real run. Its parameters have these `shapes`. `limits` replace fields of the workers'
     `Limits`. A batch that `is_divided` has equal parts.
     `bottlenecks` returns the name and the bits of each further queue between two workers.
-    The last `deaths` workers are killed at equal intervals.
+    The last `deaths` workers are killed at equal intervals. With private data, each site has so
+    many `samples`, and spreads the number of steps in `lengths` over the `steps` of the longest.
     """
     config = configs.load(None, [f"workers={len(learners)}", f"steps={steps}", *words])
     workers = _workers(config, learners, bits, seed, pieces, shapes, limits)
     stepped_s = [0.0]
     part = Part(1 / len(workers)) if is_divided else None
+    lengths = lengths or [steps] * len(workers)
+    samples = samples or lengths
     for worker in workers:
         data = declared_fingerprint(config, worker.me)
-        worker.run_progress.training = Training(steps, data=data, part=part)
+        site = Site(lengths[worker.me], samples[worker.me], steps) if config.has_sites else None
+        worker.run_progress.training = Training(steps, data=data, part=part, site=site)
     statistics = []
     if config.work.data == "private":
         statistics += [_site_statistics(worker, len(workers)) for worker in workers]
@@ -126,15 +132,19 @@ def train(
         learner = learners[worker.me]
         before_step(worker)
         stepped_s[0] = cluster.now_s
-        learner.done = worker.run_progress.step
+        tick = worker.run_progress.step
+        length = lengths[worker.me]
+        learner.done = math.ceil(tick * length / steps)
         parameters = worker.slots.array[0]
-        parameters -= learner.vector
-        learner.step()
-        parameters += learner.vector
+        if learner.done * steps // length == tick:  # otherwise the site is idle
+            parameters -= learner.vector
+            learner.step()
+            parameters += learner.vector
         learner.vector[:] = parameters
 
     def begin_step(worker: Worker) -> None:
-        if worker.wait.mixed_step == worker.context.clock.steps:
+        is_late = config.has_sites and not worker.wait.awaited
+        if worker.wait.mixed_step == worker.context.clock.steps and not is_late:
             learners[worker.me].vector[:] = worker.slots.array[0]
 
     values = learners[0].vector.size

@@ -169,6 +169,10 @@ class WorkTable(Strict, frozen=True):
     data: Literal["auto", "same", "private"] = "auto"
     """Whether workers have the "same" data or "private" data. "auto" is "private" for tasks, and if
     `decent.shard` finds different data. Not for ideal and round-based methods."""
+    min_sites: Annotated[int, Meta(ge=0)] = 0
+    """With private data, how many sites may go on while others are missing. 0 needs all."""
+    missing_s: Positive = 600.0
+    """Seconds for which sites with private data wait for a missing one, before the run fails."""
     batches: Literal["auto", "whole"] = "auto"
     """Whether the workers of an unchanged script divide each batch ("auto") or take "whole"
     batches."""
@@ -508,12 +512,19 @@ class Config(Strict, frozen=True):
         return self.steps or None
 
     @property
+    def has_sites(self) -> bool:
+        """Whether the workers have private data, and so keep in step (see `worker.lockstep`)."""
+        return self.work.data == "private" and self.method.name == "network"
+
+    @property
     def shares_progress(self) -> bool:
-        """Whether slow workers skip steps, so that all workers finish together."""
+        """Whether all workers finish together, because slow ones skip steps or are waited for."""
         return self.shares_progress_with(self.averaging)
 
     def shares_progress_with(self, averaging: str | None) -> bool:
-        """Return whether slow workers skip steps, if a script chooses this `averaging`."""
+        """Return whether all workers finish together, if a script chooses this `averaging`."""
+        if self.has_sites:
+            return True
         if self.work.shared == "auto":
             return averaging not in ("pairs", None) and not self.runtime.record
         return self.work.shared
@@ -542,7 +553,8 @@ class Config(Strict, frozen=True):
     def keeps_ratio(self) -> bool:
         """Whether each step waits for its scheduled exchanges, to keep DADAO's exchange rate."""
         is_paced = self.simulation.momentum == "achieved"  # "nominal" has the clocks of the paper
-        return self.dynamics.name == "dadao" and self.exchange.wait != 0 and is_paced
+        may_wait = self.exchange.wait != 0 and not self.has_sites
+        return self.dynamics.name == "dadao" and may_wait and is_paced
 
     @property
     def can_grow(self) -> bool:

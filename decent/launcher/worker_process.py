@@ -133,7 +133,8 @@ class WorkerProcess:
             kind = getattr(errors, error_type)
         if issubclass(kind, InputError):
             return ExitReason(kind, text, final=True)
-        return ExitReason(None, text, final=kind in (errors.DeclaredDead, errors.NoOtherWorker))
+        is_final = kind in (errors.DeclaredDead, errors.NoOtherWorker, errors.SiteMissing)
+        return ExitReason(None, text, final=is_final)
 
     def end(self, why: str) -> None:
         """Kill the worker's process and all processes that it has started."""

@@ -107,7 +107,11 @@ class ScaledRates:
         for group in optimizer.param_groups:
             if self.factor != 1 and not any(group is scaled for scaled, _ in self._rates):
                 changes = {"lr": self._scaled_learning_rate(group)}
-                if self._keeps_decay and _has_decoupled_weight_decay(optimizer, group):
+                if (
+                    self._keeps_decay
+                    and self.factor
+                    and _has_decoupled_weight_decay(optimizer, group)
+                ):
                     changes["weight_decay"] = group["weight_decay"] / self.factor
                 self._rates.append((group, {name: group[name] for name in changes}))
                 group.update(changes)

@@ -23,6 +23,7 @@ from decent.system import WINDOWS
 from decent.topology import Topology
 from decent.topology.capacity import CHUNK
 from decent.worker import Limits, RunSettings, codecs
+from decent.worker.context import SiteLimits
 from decent.worker.gossip.compressor import Compressed
 
 REMOTE_KIB = CHUNK * 4 // 1024
@@ -96,6 +97,7 @@ def limits(config: Config, values: int, itemsize: int, remote: bool) -> Limits:
     if exchange.bandwidth is not None:
         bandwidth = numbers.parse_rate("exchange.bandwidth", exchange.bandwidth)
     chunk = max(1, choose_chunk_kib(config, remote, values * itemsize) * 1024 // itemsize)
+    sites = SiteLimits(config.work.min_sites, config.work.missing_s, may_return=remote)
     return Limits(
         chunk,
         bandwidth=bandwidth,
@@ -108,6 +110,7 @@ def limits(config: Config, values: int, itemsize: int, remote: bool) -> Limits:
         dead_s=runtime.dead_s,
         wait=config.wait,
         keeps_ratio=config.keeps_ratio,
+        sites=sites if config.has_sites else None,
         window=WINDOW[remote],
         retry_least_s=RETRY_LEAST_S[remote],
     )

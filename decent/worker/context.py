@@ -31,6 +31,17 @@ MAX_TRACED_REFUSALS = 100
 
 
 @dataclass(frozen=True)
+class SiteLimits:
+    """How long sites with private data wait for a missing one (see `lockstep`)."""
+
+    least: int = 0
+    """sites that may go on without the others; 0 if all are needed"""
+    missing_s: float = 600.0
+    may_return: bool = True
+    """whether a site that has said that it stops can be started again during the run"""
+
+
+@dataclass(frozen=True)
 class Limits:
     """Bounds on what a worker waits for, stores and sends. Times are in seconds."""
 
@@ -82,6 +93,8 @@ class Limits:
     """the share of the time that steps may wait for exchanges; None lets `step_wait` choose"""
     keeps_ratio: bool = False
     """whether steps wait until their contacts are made (see `contacts.ratio`)"""
+    sites: SiteLimits | None = None
+    """None unless the workers have private data"""
     waits_before_training: bool = True
     """whether a worker that is ready may wait for others, so that its first step is not timed"""
 
@@ -166,6 +179,7 @@ class Stats(Checkpointed):
     link_bits: float = 0.0  # per parameter and step, as continuous means have last measured
     mean_share: float = 0.0  # how much it has of the mean that is under way; 0 without one
     mean_left_s: float = 0.0  # until it has all
+    missing_sites: int = 0  # for which this site waits now
 
     def as_dict(self) -> dict[str, Any]:
         """Return the counters by name."""

@@ -43,10 +43,14 @@ class ProgressTracker:
     The driver keeps `training` up to date.
     """
 
-    def __init__(self, clock: StepClock, peers: Peers, planned: int | None) -> None:
+    def __init__(
+        self, clock: StepClock, peers: Peers, planned: int | None, is_site: bool = False
+    ) -> None:
         self.training = m.Training(planned=planned or 0)
         self.ended = False
         """whether this worker makes no more steps"""
+        self.has_left = False
+        """whether it has ended before the run, on purpose"""
         self.finish = False
         """whether a user has asked to end the run now, at any worker"""
         self.since = 0
@@ -58,6 +62,7 @@ class ProgressTracker:
         """the latest numbers that training has given, if the schedule may read them"""
         self.reports: dict[int, m.Progress] = {}
         """the latest report of each other worker"""
+        self._is_site = is_site
         self._clock = clock
         self._peers = peers
         self._durations_s: deque[float] = deque(maxlen=SAMPLES)
@@ -95,9 +100,17 @@ class ProgressTracker:
 
     @property
     def batch_share(self) -> float:
-        """This worker's part of each batch of an unchanged script, and else 1."""
+        """This worker's part of each batch of an unchanged script, and else 1.
+
+        That of a site is multiplied by the samples that it has for each of its steps.
+        """
         part = self.training.part
-        return 1.0 if part is None else part.share
+        return (1.0 if part is None else part.share) * samples_per_step(self.training)
+
+    @property
+    def pace(self) -> float:
+        """The share of the ticks in which a site makes a step; 1 for other workers."""
+        return pace_of(self.training)
 
     def report(self) -> m.Progress:
         """Return this worker's step count and speed, for its heartbeats."""
@@ -108,7 +121,7 @@ class ProgressTracker:
             steps,
             self._step_s,
             self.since,
-            self.ended,
+            self.ended and not (self.has_left and self._is_site),  # which the others miss
             self.finish,
             self.change,
             float(loss) if abs(loss) < 1e300 else None,
@@ -152,6 +165,10 @@ class ProgressTracker:
         return len(fingerprints - {0}) > 1
 
     def leader_progress(self) -> float:
+        """Return the fraction of training that this worker should reach; 0 for a site in step."""
+        return 0.0 if self._is_site and not self.lead_tick() else self._most_progress()
+
+    def _most_progress(self) -> float:
         """Return the fraction of its planned steps that the most advanced peer has done.
 
         Peers with a smaller plan do not count, or they would end this worker's training early.
@@ -185,11 +202,24 @@ class ProgressTracker:
         """
         return 0.0 if self.training.reading is None else self.leader_progress()
 
+    def lead_tick(self) -> int:
+        """Return the tick of the foremost site if that has gone on without this one, and else 0.
+
+        Sites that keep in step differ by at most two ticks for each edge between them.
+        """
+        ticks = [each.step for _, each in self.live_peer_reports()]
+        lead = max(ticks, default=0)
+        return lead if lead > self.step + 2 * len(ticks) else 0
+
+    def last_tick(self) -> float:
+        """Return the earliest tick at which another site has ended; inf if none has."""
+        return min((each.step for each in self.reports.values() if each.ended), default=math.inf)
+
     def step_to_join_at(self) -> int:
         """Return the global step at which to continue after downloading a peer's model."""
         planned = self.training.planned
         others = [each.training for _, each in self.live_peer_reports()]
-        step = round(self.leader_progress() * planned)
+        step = round(self._most_progress() * planned)
         if not step or all(each.planned == planned and each.ahead >= 0 for each in others):
             return max(step, self._clock.steps)  # which is newer than the reports
         return step
@@ -212,6 +242,18 @@ class ProgressTracker:
         """Continue from a checkpoint."""
         self.since = state["since"]
         self.values = dict(state["values"])
+
+
+def pace_of(training: m.Training) -> float:
+    """Return the share of the ticks in which a site makes a step; 1 for other workers."""
+    site = training.site
+    return min(1.0, site.length / site.ticks) if site and site.length and site.ticks else 1.0
+
+
+def samples_per_step(training: m.Training) -> float:
+    """Return a site's samples, divided by its steps; 1 for other workers."""
+    site = training.site
+    return site.samples / site.length if site and site.samples and site.length else 1.0
 
 
 def _plans_as_much_training(plan: m.Training, other: m.Training) -> bool:

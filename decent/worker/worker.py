@@ -39,6 +39,7 @@ from decent.worker.checkpoint import CheckpointCoordinator, CheckpointedComponen
 from decent.worker.contacts.history import ContactHistory
 from decent.worker.contacts.observer import Observer
 from decent.worker.contacts.ratio import RatioWait
+from decent.worker.lockstep import Lockstep
 from decent.worker.means.reduction import FIRST_MEAN, TreeAllReduce
 from decent.worker.memos import STATISTICS, Memos
 from decent.worker.methods import make_method
@@ -101,7 +102,8 @@ class Worker:
         rates = topology.neighbours(founder)
         self._first_neighbours = [*rates]
         self.peers = Peers({peer: Peer(peer, 0.0) for peer in rates if me == founder}, members)
-        self.run_progress = ProgressTracker(context.clock, self.peers, settings.steps)
+        is_site = context.limits.sites is not None
+        self.run_progress = ProgressTracker(context.clock, self.peers, settings.steps, is_site)
         self._detours = Detours(context, self.peers)
         context.route = self._detours.route
         context.staleness = self._make_staleness(settings)
@@ -146,6 +148,8 @@ class Worker:
             self.dynamics, self.topology, self.slots, meter, share, settings.follow
         )
         self.wait = StepWait(context, self.peers, self.run_progress)
+        if sites := context.limits.sites:
+            self.wait = Lockstep(context, self.peers, self.run_progress, sites)
         self.mixing = MixingMeter()
         parts = WorkerParts(
             context,
@@ -279,7 +283,9 @@ class Worker:
     @property
     def progress(self) -> float | None:
         """The fraction of the planned steps that is done, or None without a plan."""
-        return None if not self.steps else min(1.0, self.run_progress.step / self.steps)
+        if not self.steps:
+            return None
+        return min(1.0, self.run_progress.step * self.run_progress.pace / self.steps)
 
     @property
     def synchronised_step(self) -> int:
@@ -639,6 +645,7 @@ class Worker:
     def depart(self, within_s: float, now_s: float) -> None:
         """Begin to leave the run on purpose; see `departure`. There are no more local steps."""
         self.finished = True
+        self.run_progress.has_left = True
         self.context.now_s = now_s
         self.method.depart(self.departure, within_s)
         self.poll(now_s)

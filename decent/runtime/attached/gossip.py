@@ -15,6 +15,7 @@ from decent.learning.scaled_rates import lr_scaling_power
 from decent.runtime.training_process.gossip import REPORT_S, Gossip
 from decent.runtime.training_process.progress import PAUSE_S
 from decent.runtime.training_process.session import PeerSession
+from decent.runtime.training_process.site import Site
 from decent.runtime.world import World
 from decent.worker.parts.positions import PeerProgress
 from decent.worker.wire.messages import Job, Part, PartStage, Slices
@@ -67,6 +68,11 @@ class AttachedGossip(Gossip):
         return self._session if isinstance(self._session, PeerSession) else None
 
     @property
+    def site(self) -> Site | None:
+        """This worker's steps and ticks; None unless it has peers, and private data."""
+        return self._state.site
+
+    @property
     def keeps_in_step(self) -> bool:
         """True if this worker waits for slower peers, and catches up with faster ones."""
         averaging = self._state.settings.method.names["averaging"]
@@ -116,6 +122,8 @@ class AttachedGossip(Gossip):
         """Advance to `step` without training, and now and then take the peers' updates."""
         self._state.has_stepped = True
         self._state.progress.begin(step, self._state.progress.own_steps)
+        if self.site is not None and self._state.is_training:
+            self.site.skip_to(step)
         if (start_s := time.perf_counter()) > self._idle_s + REPORT_S:
             if takes_updates:
                 self._session.sync()

@@ -9,6 +9,7 @@ While a worker catches up, its script gets copies of one batch, and only the sam
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sized
@@ -16,6 +17,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from copy import deepcopy
 from dataclasses import dataclass, field
 from itertools import chain
+from operator import length_hint
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
@@ -161,6 +163,7 @@ class LoaderTracker:
         self.is_fetching_for_step = False
         """true while a framework fetches the batches of its next step"""
         self._loss = loss
+        self._calls_before_pass = 0  # the `backward_calls` when the latest pass began
         self._starting = set[int]()  # the ids of loaders whose iterator is being created
         self._fitted = set[object]()  # the kinds of loaders that get this slice
         self._passes: list[LoaderPass] = []  # that are open, or have ended since the latest step
@@ -202,6 +205,7 @@ class LoaderTracker:
         proxy = self._proxies.setdefault(loader, SamplerProxy())
         self._passes = [each for each in self._passes if each.is_open or each.is_pending]
         self.begun += 1
+        self._calls_before_pass = self.backward_calls
         if self.fitting and self.first_trained is None and self.begun >= self.fitting[0]:
             self._fitted.add(key[1:])
         began = LoaderPass(self, start, loader, key, source, proxy, len(self._passes))
@@ -225,6 +229,15 @@ class LoaderTracker:
         """The pass of the batch that the script works on, if there is any."""
         passes = self.in_use or [each for each in self._passes if each.fetched_at]
         return max(passes, key=lambda each: each.fetched_at, default=None)
+
+    def size_of_first_pass(self) -> tuple[int, int]:
+        """Return the steps and the samples in the pass of the first step; 0 if they are unknown."""
+        current = self.current
+        if current is None:
+            return 0, 0
+        batches = length_hint(current.loader)
+        per_step = max(1, min(current.unused, self.backward_calls - self._calls_before_pass))
+        return math.ceil(batches / per_step), batches * current.source.size
 
     @property
     def last_step_of_pass(self) -> int:

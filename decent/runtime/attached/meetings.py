@@ -24,7 +24,7 @@ from torch.optim import Optimizer
 from decent.model.changes import Snapshot, checksum
 from decent.model.device_copies import LateReader
 from decent.runtime.attached.model import ScriptModel
-from decent.runtime.shared.waiting import Reminder, name_workers
+from decent.runtime.shared.waiting import STALLED_S, Reminder, name_workers
 from decent.runtime.training_process.session.common_model import CommonModelAccess
 from decent.runtime.world import here
 from decent.worker.continuous.sender import end_s
@@ -49,6 +49,7 @@ class ModelSyncPoints:
     """Synchronises this worker's `model` with all peers before the script evaluates or saves it.
 
     `meanwhile` is called while it waits, and returns the peers that have yet to reach its step.
+    `run_step` returns the step that the workers count, which for a site is its tick.
     """
 
     _credit_share = CREDIT_SHARE
@@ -59,7 +60,9 @@ class ModelSyncPoints:
         model: ScriptModel,
         optimizers: Sequence[Optimizer],
         meanwhile: Callable[[], Sequence[int]],
+        run_step: Callable[[], int],
     ) -> None:
+        self._run_step = run_step
         self._common = common
         self._learnable = model.learnable
         self._optimizers = optimizers
@@ -165,11 +168,12 @@ class ModelSyncPoints:
             self._saved_at = self._step
         credit_s = CREDIT_S + self._credit_share * (start_s - self._began_s)
         has_credit = self._spent_s < (credit_s if is_likely else PASS_SHARE * credit_s)
+        has_credit |= saves and self._common.limits.sites is not None
         if self.has_common_model or not (has_credit or is_rare) or not self.is_model_unchanged():
             return
         self.flush()
         excused_s = self._wait_for_peer_updates(is_used=saves or is_likely)
-        is_cut_short = self._common.met_step != self._step and self._common.has_much_unsent
+        is_cut_short = self._common.met_step != self._run_step() and self._common.has_much_unsent
         if is_cut_short and not (saves or is_likely):
             self._has_waited = False  # a test or a save may follow, and gets a mean
             self._spent_s += time.perf_counter() - start_s - excused_s
@@ -188,7 +192,7 @@ class ModelSyncPoints:
     @property
     def _needs_mean(self) -> bool:
         """True if the common model has all updates of this step, and yet lacks much."""
-        return self._common.keeps_common_model and self._common.met_step == -self._step
+        return self._common.keeps_common_model and self._common.met_step == -self._run_step()
 
     def _wait_for_peer_updates(self, is_used: bool) -> float:
         """Wait for the peers' changes. If the model `is_used`, go on while updates still flow.
@@ -198,11 +202,13 @@ class ModelSyncPoints:
         start_s = reached_s = flowed_s = time.perf_counter()
         overtime_s = self._overtime_s if is_used else 0.0
         patience_s = self._flush_timeout_s + ANSWER_S
+        if is_used and self._common.limits.sites:  # a site may need longer to come to its save
+            patience_s += STALLED_S
         # Survivors agree on the updates of a dying peer only once they have noticed its silence.
         noticing_s = self._common.limits.silent_s if overtime_s else 0.0
         exchanged = self._common.exchanged_bytes
         with Reminder(here().me, here().report) as reminder:
-            while not self._has_waited and abs(self._common.met_step) != self._step:
+            while not self._has_waited and abs(self._common.met_step) != self._run_step():
                 now_s = time.perf_counter()
                 if self._poll_awaited_peers(reminder, flowed_s):
                     reached_s = now_s
@@ -232,7 +238,7 @@ class ModelSyncPoints:
         start_s = reached_s = flowed_s = time.perf_counter()
         exchanged = common.exchanged_bytes
         with Reminder(here().me, here().report) as reminder:
-            while abs(common.met_step) != self._step or self._needs_mean:
+            while abs(common.met_step) != self._run_step() or self._needs_mean:
                 now_s = time.perf_counter()
                 if self._poll_awaited_peers(reminder, flowed_s):
                     reached_s = now_s
@@ -271,7 +277,7 @@ class MeansOnDemand(ModelSyncPoints):
 
     @property
     def has_missed_mean(self) -> bool:
-        return not (self.has_common_model and self._common.met_step == self._step)
+        return not (self.has_common_model and self._common.met_step == self._run_step())
 
     def sync_with_peers(self, saves: bool, is_likely: bool) -> None:
         if saves or is_likely:

@@ -120,7 +120,9 @@ class ScriptTraining:
         common = session.common_model if session else None
         if common is not None and (common.keeps_common_model or self.gossip.keeps_in_step):
             kind = ModelSyncPoints if common.keeps_common_model else MeansOnDemand
-            self._meetings = kind(common, model, self.optimizers, self._while_meeting)
+            self._meetings = kind(
+                common, model, self.optimizers, self._while_meeting, self._run_step
+            )
         self._computed_s = time.thread_time()  # before the training
         self._shown_s = 0.0
         self._began_s = time.perf_counter()
@@ -165,6 +167,11 @@ class ScriptTraining:
         claims = [each.part.claims for each in self._positions.peers.values() if not is_late]
         starts = [each[0].step for each in claims if each]
         chooser.skips_to = max(chooser.skips_to, self.gossip.checkpoint_step, *starts)
+        self._site = self.gossip.site
+        if site := self._site:
+            steps, samples = self._loaders.size_of_first_pass()
+            site.begin(planned or steps, samples)
+            chooser.skips_to = max(chooser.skips_to, site.lead_step)
 
     # this worker's part
 
@@ -172,6 +179,9 @@ class ScriptTraining:
     def step(self) -> int:
         """The steps that the script has made."""
         return self._positions.step
+
+    def _run_step(self) -> int:
+        return self._site.tick if self._site else self.step
 
     @property
     def is_catching_up(self) -> bool:
@@ -244,12 +254,23 @@ class ScriptTraining:
 
     def on_pass_end(self, may_wait: bool) -> None:
         if not self._loaders.is_in_pass:
+            if may_wait and not (self.framework.planned or self.is_merged):
+                self._end_pass_with_sites()
             self.flush()
             if may_wait and not self._trains_alone:
                 self.load_averaged_model(saves=False, is_likely=False)
             if self._only_counts:
                 self._numbers.notice_use(self.step)
             self._numbers.leave_pass(self.step)
+
+    def _end_pass_with_sites(self) -> None:
+        if self._site is None or self._meetings is None:
+            return
+        tick = self._site.tick
+        with self._timing_peer_wait():
+            self._site.end_pass(self.step, has_trained=self._may_sync_model)
+        if self._site.tick > tick:
+            self._meetings.after_step(self.step)
 
     # the steps
 
@@ -352,6 +373,8 @@ class ScriptTraining:
         self.gossip.advance_without_training(step, takes_updates=not self.is_catching_up)
 
     def _follow_catching_up(self) -> None:
+        if self._site is not None:
+            self._chooser.skips_to = max(self._chooser.skips_to, self._site.lead_step)
         sources = self._loaders.training
         self._catch_up.after_step(any(isinstance(e.dataset, IterableDataset) for e in sources))
         if not self.is_catching_up:
@@ -574,7 +597,8 @@ class ScriptTraining:
         """Keep the speed-up up to date, and return the peers that have yet to reach this step."""
         if (now_s := time.perf_counter()) > self._shown_s + SHOW_S:
             self._show_speedup(now_s)
-        return self.division.poll_awaited_peers()
+        awaited = self.division.poll_awaited_peers()
+        return awaited if self._site is None or self.gossip.is_stopped else self._site.lagging()
 
     def _meet(self, is_needed: bool, is_likely: bool) -> None:
         if self._meetings is not None and self._may_sync_model:
@@ -599,6 +623,7 @@ class ScriptTraining:
         Raises SystemExit, for exit code 0, if the script's loop cannot be shortened.
         """
         self.is_over = True
+        is_past_other_site = self._site is not None and self._site.is_past_end
         say(f"worker {self._world.me}: the run ends at step {self.gossip.steps}")
         self.gossip.advance_without_training(max(self.step, self._positions.lead))
         session = self.gossip.peer_session
@@ -608,7 +633,7 @@ class ScriptTraining:
         self.merge()
         self.gossip.show_catching_up("")
         self.repeated.begin(is_quick=False)  # each further pass still has one batch
-        if not (self._loaders.training or self.framework.can_skip):
+        if not (self._loaders.training or self.framework.can_skip or is_past_other_site):
             say(f"worker {self._world.me}: the rest of the script is skipped")
             raise SystemExit(0)
 

@@ -196,6 +196,9 @@ class Communicator:
         self._flush()
         self.shared.wait_us = 1e6 * self.worker.wait.limit_s
         self.shared.mixed_workers = self.worker.mixing.workers
+        if self.spec.settings.limits.sites:
+            self.shared.lead_tick = self.worker.run_progress.lead_tick()
+            self.shared.last_tick = self.worker.run_progress.last_tick()
         self.shared.mixed_step = self.worker.wait.mixed_step
         self._report_to_training(now_s)
         self.shared.wake_step = min(self.worker.wake_step(), self._drift.at)

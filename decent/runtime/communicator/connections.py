@@ -21,7 +21,7 @@ from decent.errors import ConfigError
 from decent.files.worker_log import say
 from decent.runtime.communicator.search import Route, RouteSearch
 from decent.runtime.shared.communicator_process import CommunicatorSpec
-from decent.runtime.shared.endpoints import Endpoint, Endpoints
+from decent.runtime.shared.endpoints import REMOVED, Endpoint, Endpoints
 from decent.system.resources import is_running
 from decent.transport.tunnels import Tunnels
 from decent.transport.zeromq import LOOPBACK, ReceivedMessage, ZeroMQ
@@ -70,6 +70,8 @@ class ConnectionEvent(NamedTuple):
             assert worker.overlay is not None
             worker.overlay.introduce(self.peer)
         elif self.what == "gone":
+            if self.why == REMOVED:
+                worker.peers.removed.add(self.peer)
             worker.membership.on_end(self.peer, self.why)
         else:
             worker.membership.extend_timeout(self.peer, self.silence_s)
@@ -182,12 +184,14 @@ class Connections:
         if worker.overlay is not None and worker.overlay.members.record_of(peer.id).epoch >= 0:
             is_awaited = False  # its record may have come before its endpoint
         is_remote = bool(self._spec.here) and peer.id not in self._spec.here
+        if self._spec.settings.limits.sites and peer.state == "dead" and not is_remote:
+            is_awaited = True  # until its launcher gives it up
         if not (is_awaited or is_remote):
             return False
         endpoint = self._read_endpoint(peer.id)
         if not (endpoint.gone and (is_awaited or endpoint.removed)):
             return False
-        if not peer.gone:
+        if not peer.gone or (endpoint.removed and peer.id not in worker.peers.removed):
             self._findings.append(ConnectionEvent(peer.id, "gone", endpoint.gone))
         return True
 

@@ -88,6 +88,10 @@ class SharedState:
     """the latest step whose exchanges were complete in that time; written by the communicator"""
     pause_us = SharedInteger(14)
     """see `ModelCopyLag.pause_s`; written by training"""
+    lead_tick = SharedInteger(15)
+    """see `ProgressTracker.lead_tick`; written by the communicator"""
+    last_tick = SharedInteger(16)
+    """see `ProgressTracker.last_tick`; written by the communicator"""
 
     def __init__(
         self,
@@ -112,8 +116,8 @@ class SharedState:
             memory = mmap.mmap(-1, size)
         else:
             memory = shared_memory.map_descriptor(self.fd, size)
-        self.integers = np.frombuffer(memory, np.int64, 15)
-        self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=120)
+        self.integers = np.frombuffer(memory, np.int64, 17)
+        self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=136)
         self._lr_factor = np.frombuffer(memory, np.float64, 1, offset=1016)
         self._lead = np.frombuffer(memory, np.float64, 1, offset=1008)
         self.statistics_arrivals = np.frombuffer(memory, np.int64, 1, offset=992)
@@ -156,6 +160,7 @@ class SharedState:
         """Set the number of local steps done before training starts or resumes."""
         self.steps = steps
         self.cut_step = NEVER
+        self.last_tick = NEVER
         self.planned_step = NEVER
         self.copied[self.copied < NEVER] = steps
 

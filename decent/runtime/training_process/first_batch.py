@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping
+from operator import length_hint
 from typing import Any
 
 import torch
@@ -33,6 +34,8 @@ class FirstBatch:
     """Hashes the first training batch, to detect workers that all train on the same batch."""
 
     def __init__(self, model: nn.Module) -> None:
+        self.batches = 0
+        """in a pass over that batch's loader; 0 if that is not known"""
         self._model = model
         self._batch: Any = None
         self._digest: str | None = None
@@ -55,6 +58,7 @@ class FirstBatch:
             batch = next_batch(batches)
             if self._digest is None and self._model.training and torch.is_grad_enabled():
                 self._batch = batch
+                self.batches = length_hint(batches)
             return batch
 
         return watched

@@ -149,14 +149,13 @@ class Gossip:
         state.has_stepped = True
         progress.count_step()
         self.world.readers.step(self.steps)
-        state.end_first_batch()
         reports = time.perf_counter() > self._reporter.sent_s + REPORT_S
         if self._own_schedule and state.is_training:
             state.session.tell_values(metrics_as_numbers(metrics))
             if warning := self._own_schedule.warning_after_step():
                 say(f"worker {self.world.me}: {warning}")
                 state.result.add_notice(warning)
-        state.session.step(thorough=reports)
+        state.end_step(thorough=reports)
         written = state.metrics.step(self.steps, metrics)
         self._reporter.status["loss"] = written.get("loss", self._reporter.status.get("loss"))
         state.schedulers.publish(self.steps)

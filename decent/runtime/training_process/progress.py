@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from decent.learning.fingerprint import declared_fingerprint
@@ -29,6 +30,18 @@ SLOW_STEP_S = 5.0
 """A first step of this length counts as the worker's speed, which takes more steps to measure."""
 MOST_LEASING = 32
 """the largest run that divides epochs by speed: each worker tells all others its table"""
+
+
+@dataclass
+class Ticks:
+    """How the ticks of a site differ from its steps (see `site`)."""
+
+    longest: int = 0
+    """the length of the site with the most steps; 0 until the sites have agreed on it"""
+    idle: int = 0
+    """ticks without a step, which the communicator has counted as steps"""
+    ahead: int = 0
+    """ticks that were skipped"""
 
 
 class RunProgress:
@@ -61,6 +74,9 @@ class RunProgress:
         """what the peers are told of a script without a `Gossip`"""
         self.data = 0
         """the fingerprint of its data"""
+        self.site: m.Site | None = None
+        """what the peers are told of private data, from the first step on"""
+        self.ticks = Ticks()
         self._exact = 0.0
         self._world = world
         self.batch = batch
@@ -121,7 +137,8 @@ class RunProgress:
 
     def result_fields(self) -> dict[str, Any]:
         """Return how many steps this worker has made itself, and after which step it joined."""
-        return {"own_steps": self.own_steps - self.joined_after, "joined_after": self.joined_after}
+        made = self.own_steps - self.ticks.idle - self.joined_after
+        return {"own_steps": made, "joined_after": self.joined_after}
 
     def begin(self, step: float, own_steps: int) -> None:
         """Set the run's step, and the number of steps that this worker has made itself."""
@@ -136,7 +153,8 @@ class RunProgress:
         """
         self._session = session
         self._is_shared = is_shared
-        self._may_lease = is_shared and self._world.n <= MOST_LEASING
+        has_sites = self._world.config.has_sites
+        self._may_lease = is_shared and self._world.n <= MOST_LEASING and not has_sites
         self.send_progress()
 
     # between two local steps
@@ -341,10 +359,15 @@ class RunProgress:
         elif self._has_stepped:
             reading = m.Reading()
             if share is not None:
-                reading = m.Reading(share.own, share.read() or self.own_steps * batch or share.own)
+                steps = self.own_steps - self.ticks.idle
+                reading = m.Reading(share.own, share.read() or steps * batch or share.own)
+        planned = self.planned or 0
         ahead = self.step - self.own_steps
+        if self._world.config.has_sites:
+            planned = planned and (self.ticks.longest or planned)
+            ahead = self.ticks.ahead
         data = self._fingerprint(found)
-        return m.Training(self.planned or 0, ahead, batch, data, reading, self.part)
+        return m.Training(planned, ahead, batch, data, reading, self.part, self.site)
 
     def send_progress(self, at_once: bool = False, always: bool = False) -> None:
         """Send the training progress to the communicator if it has changed, or with `always`.
@@ -388,10 +411,12 @@ class RunProgress:
     def state(self) -> dict[str, Any]:
         """Return the run's step and the division of the data, for a checkpoint."""
         division = self._stored_division if self._division is None else self._division.state()
-        return {"step": self._exact, "joined_after": self.joined_after, "division": division}
+        state = {"step": self._exact, "joined_after": self.joined_after, "division": division}
+        return state | ({"ticks": asdict(self.ticks)} if self.site else {})
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue from a checkpoint."""
         self.begin(state["step"], self.own_steps)
         self.joined_after = state["joined_after"]
         self._stored_division = state["division"]
+        self.ticks = Ticks(**state.get("ticks", {}))

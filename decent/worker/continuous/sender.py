@@ -584,7 +584,7 @@ class Sender:
             stats.opposed_rounds += is_opposed and delay <= drift.DELAY_TO_BEGIN
         else:
             replica.drift.stop()
-        replica.screen.scale = replica.drift.update_scale
+        replica.screen.scale = replica.drift.update_scale / math.sqrt(self._progress.pace)
         stats.drift_rounds += replica.drift.is_corrected
 
     # rounds

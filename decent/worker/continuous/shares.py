@@ -12,7 +12,8 @@ s = Σ p_j·s_j is the pace of the common model (as in FedNova: Wang et al., arX
 equal speeds that is p_i, and the shares are the weights.
 
 If the workers divide each step of one script, all have the same pace, and p_i is the worker's share
-of a step's samples.
+of a step's samples. Sites that keep in step (see `lockstep`) have p_i ∝ their samples, and s_i is
+the share of the ticks in which they make a step.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from decent.worker.progress import ProgressTracker
+from decent.worker.progress import ProgressTracker, pace_of, samples_per_step
 from decent.worker.wire import messages as m
 
 SAME, PRIVATE = 1.0, 0.5
@@ -60,15 +61,20 @@ def update_weight_of(members: Sequence[WeightedWorker]) -> UpdateWeight:
         share = parts[0].share / max(1.0, total)  # while parts change, reports may add up to more
         return UpdateWeight(share, share, 1.0, 1.0)
 
-    shortest_s = min((each.step_s for each in reports if each.step_s), default=0.0)
-    paces = [_relative_speed(shortest_s, each.step_s) for each in reports]
-    batches = [each.training.batch for each in reports]
+    are_sites = reports[0].training.site is not None
+    if are_sites:
+        paces = [pace_of(each.training) for each in reports]
+        batches = [samples_per_step(each.training) for each in reports]
+    else:
+        shortest_s = min((each.step_s for each in reports if each.step_s), default=0.0)
+        paces = [_relative_speed(shortest_s, each.step_s) for each in reports]
+        batches = [each.training.batch for each in reports]
     if not all(batches):
         batches = [1] * len(members)
     rates = [pace * batch for pace, batch in zip(paces, batches, strict=True)]
     rates = [rate / max(rates) for rate in rates]
 
-    exponent = PRIVATE if len(fingerprints) > 1 else SAME
+    exponent = PRIVATE if len(fingerprints) > 1 and not are_sites else SAME
     counted = [
         each.weight * rate**exponent if part is None or part.share else 0.0
         for each, rate, part in zip(members, rates, parts, strict=True)
@@ -82,13 +88,14 @@ def update_weight_of(members: Sequence[WeightedWorker]) -> UpdateWeight:
         pace = sum(share * own for share, own in zip(shares, paces, strict=True))
         factor = min(MOST_FACTOR, shares[0] * pace / paces[0])
     noise = sum(share**2 / rate for share, rate in zip(shares, rates, strict=True))
-    return UpdateWeight(shares[0], factor, rates[0], max(1.0, 1 / noise))
+    return UpdateWeight(shares[0], factor, 1.0 if are_sites else rates[0], max(1.0, 1 / noise))
 
 
 def relative_weight(progress: ProgressTracker, weighs_by_speed: bool) -> float:
     """Return r^γ for a worker that knows only its neighbours, relative to the fastest of them."""
     part = progress.training.part
-    if not weighs_by_speed or (part is not None and not (part.is_whole and part.share)):
+    is_divided = part is not None and not (part.is_whole and part.share)
+    if not weighs_by_speed or is_divided or progress.training.site:
         return progress.batch_share
     speed = update_weight_of([WeightedWorker(1.0, each) for each in progress.all_reports()]).speed
     return float(speed ** (PRIVATE if progress.data_differ else SAME))

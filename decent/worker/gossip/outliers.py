@@ -74,7 +74,8 @@ class StepScreen:
         distance = float(np.linalg.norm(now - self._before))
         if not 1e-9 * self._norm < distance < LARGEST:
             return
-        size = distance / max(1, self._context.clock.steps - self._steps) ** GROWTH
+        steps = (self._context.clock.steps - self._steps) * self._progress.pace
+        size = distance / max(1, steps) ** GROWTH
         self._before = now
         self._steps = self._context.clock.steps
         largest = max(size, self._refused)

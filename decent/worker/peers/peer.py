@@ -165,6 +165,8 @@ class Peers(dict[int, Peer]):
         """those with which this worker opens exchanges"""
         self.in_trees: dict[int, Peer] = {}
         """without `members`: other workers that are next to this one in the tree of a mean"""
+        self.removed: set[int] = set()
+        """workers whose machines the user has removed from the run"""
         self._former: dict[int, Peer] = {}  # whose exchanges go on with the next number
 
     def add(self, worker: int, now_s: float) -> Peer:

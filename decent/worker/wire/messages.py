@@ -247,12 +247,20 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
         return self.claims[-1].weight > 0 and self.claims[-1].step < step
 
 
+class Site(msgspec.Struct, frozen=True, array_like=True):
+    """A site makes `length` steps in so many `ticks`, and has so many `samples`; 0 is unknown."""
+
+    length: Count = 0
+    samples: Count = 0
+    ticks: Count = 0
+
+
 class Training(msgspec.Struct, frozen=True, array_like=True):
     """A worker's training plan and data, as it reports them to its peers; 0 stands for unknown.
 
     The run's step is `ahead` of its own steps. A step has `batch` samples, and `data` is their data
     set's fingerprint. `reading` is None before its first step, and `part` in a script that has its
-    own `Gossip`.
+    own `Gossip`. With private data it is a `site`, and counts ticks as steps (see `lockstep`).
     """
 
     planned: Count = 0
@@ -261,6 +269,7 @@ class Training(msgspec.Struct, frozen=True, array_like=True):
     data: Count = 0
     reading: Reading | None = None
     part: Part | None = None
+    site: Site | None = None
 
 
 class Progress(msgspec.Struct, frozen=True, array_like=True):

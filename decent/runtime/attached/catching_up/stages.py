@@ -81,7 +81,7 @@ class CatchUp:
     def begin_if_late(self, is_late: bool) -> None:
         """Begin at the script's first step, if the run or its checkpoint is further."""
         step = self._positions.step
-        front = self._positions.lead if is_late else self._chooser.skips_to
+        front = max(self._positions.lead if is_late else 0, self._chooser.skips_to)
         stored = self._division.stored
         if self._gossip.checkpoint_step > step:
             self._begin()

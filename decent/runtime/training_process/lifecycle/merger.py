@@ -61,7 +61,7 @@ class Merger:
             state.result.set_merged(state.group.broadcast(), state.settings.apart)
             return
 
-        weight = state.settings.merge.weight(state.settings.samples if samples is None else samples)
+        weight = state.merge_weight(samples)
         state.result.add_fields(weight=weight)
         state.progress.end()
         state.result.add_fields(**state.session.end_training())

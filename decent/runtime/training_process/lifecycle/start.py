@@ -12,6 +12,7 @@ from decent.runtime.training_process.first_batch import FirstBatch
 from decent.runtime.training_process.lifecycle.reporter import Reporter
 from decent.runtime.training_process.lifecycle.state import WorkerState
 from decent.runtime.training_process.session import PeerSession, communicator_spec
+from decent.runtime.training_process.site import Site
 from decent.schedule import Continuous
 from decent.worker.continuous.step_size import largest_lr_factor
 
@@ -25,7 +26,7 @@ def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[
     state.result.add_fields(parameters=layout.numel)
     if world.config.runtime.record:
         state.result.add_fields(arithmetic=arithmetic_environment())
-    weight = state.settings.merge.weight(state.settings.samples)
+    weight = state.merge_weight()
     on_cpu = all(device.type == "cpu" for device in state.inventory.devices)
     spec = communicator_spec(
         world, topology, method, layout, state.progress.planned, weight, state.lr_power, on_cpu
@@ -47,6 +48,8 @@ def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[
     is_shared = world.config.shares_progress_with(method.names["averaging"])
     state.progress.connect(session, is_shared)
     steps = session.start()
+    if world.config.has_sites:
+        state.site = Site(world, session, state.progress, state.checkpointer, while_waiting)
     if state.checkpointer.found is None:
         has_joined = is_shared and world.rejoins
         state.progress.begin(session.joined_at if has_joined else steps, steps)

@@ -21,8 +21,10 @@ from decent.runtime.training_process.metrics import MetricsLog
 from decent.runtime.training_process.progress import RunProgress
 from decent.runtime.training_process.schedulers import Schedulers
 from decent.runtime.training_process.session import Session
+from decent.runtime.training_process.site import ENDED_BEFORE, Site
 from decent.runtime.training_process.worker_group import process_group_of
 from decent.runtime.world import World
+from decent.schedule import Never
 from decent.topology import Topology
 
 
@@ -74,6 +76,8 @@ class WorkerState:
         self.is_closed = False
         self.first_batch: FirstBatch | None = None
         """None before training and after the first step"""
+        self.site: Site | None = None
+        """None unless this worker has peers, and private data"""
         self.common_numbers: seeding.States | None = None
         """the state of the random generators that all workers had before the training"""
 
@@ -107,7 +111,7 @@ class WorkerState:
         if world.is_attached:
             self.rates = scaled_rates.ScaledRates(optimizers, keeps_decay=True)
         else:
-            scaled = optimizers if self.lr_power else []
+            scaled = optimizers if self.lr_power or world.config.has_sites else []
             self.rates = scaled_rates.ScaledRates(scaled, self.progress.fraction_done)
 
     @property
@@ -127,6 +131,40 @@ class WorkerState:
         with unfrozen(self.learnable):
             self.result.save_own_model(self.whole_model, self.progress.step)
 
+    def merge_weight(self, samples: int | None = None) -> float:
+        """Return this worker's weight in the means. `samples` replaces that of its settings.
+
+        The worker weighs a site by its samples already, unless the sites only merge at the end.
+        """
+        settings = self.settings
+        if samples is None:
+            samples = self.progress.site.samples if self.progress.site else settings.samples
+        if not self.world.config.has_sites or settings.workers == 1:
+            return settings.merge.weight(samples)
+        return float(samples or 1) if isinstance(settings.method.schedule, Never) else 1.0
+
+    def end_step(self, thorough: bool) -> None:
+        """Exchange the step that was counted last with the peers. See `Session.step`."""
+        site = self.site
+        if site is None or not self.is_training:
+            self.end_first_batch()
+            self.session.step(thorough)
+            return
+        if not site.has_begun:
+            batches = self.first_batch.batches if self.first_batch else 0
+            samples = batches * (self.settings.batch_size or 1)
+            if self.settings.samples > 1:
+                samples = self.settings.samples
+            site.begin(self.progress.planned or batches, samples)
+        self.end_first_batch()
+        site.step(thorough)
+        self.progress.poll_end_of_run()
+        if site.is_past_end and not self.progress.is_over:
+            self.progress.is_over = self.progress.loop_stops_with_run
+            if not site.has_warned:
+                site.has_warned = True
+                self.result.add_notice(ENDED_BEFORE.format(step=self.progress.step - 1))
+
     def end_first_batch(self) -> None:
         """Record a digest of the first batch in the result, and stop watching the batches."""
         if self.first_batch is not None:
@@ -136,7 +174,8 @@ class WorkerState:
     def synchronise_group(self) -> None:
         """Pass rank 0's parameter changes, learning-rate factor and progress to the other ranks."""
         if self.group.is_first:
-            self.group.lr_factor = self.session.lr_factor
+            is_out_of_step = self.site is not None and self.site.is_out_of_step
+            self.group.lr_factor = 0.0 if is_out_of_step else self.session.lr_factor
             self.group.target = self.progress.target
             self.group.is_over = self.progress.is_over
             self.group.release_other_ranks()

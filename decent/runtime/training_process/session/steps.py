@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from collections.abc import Callable
 
 from decent.runtime.shared.communicator_process import CommunicatorProcess
 from decent.runtime.shared.locks import TrainingLock
@@ -19,7 +20,7 @@ LEAD = 8
 """steps by which training may be ahead of the work that its communicator has to do"""
 LEAD_WAIT_S = 0.02
 """the longest wait of a step that is further ahead"""
-POLL_S = 0.0005
+POLL_S, LONGEST_POLL_S = 0.0005, 0.02
 
 
 class StepEnd:
@@ -44,6 +45,8 @@ class StepEnd:
         self._lock = lock
         self.overlap_s = 0.0
         """the time in each step that the host and a GPU work in parallel, unless it waits"""
+        self.keeps_waiting: Callable[[float], bool] = lambda waited_s: True
+        """is called while a site waits for the others, and returns False to end that wait"""
         self._copying_s = deque[float](maxlen=3)
         """what the latest waits for peers have cost in copies of the model"""
 
@@ -54,7 +57,7 @@ class StepEnd:
         else:
             self._model_sync.step(thorough)
             self._count_step()
-            if self._limits.keeps_ratio:
+            if self._limits.keeps_ratio or self._limits.sites:
                 self._wait_for_exchanges()
         if not self._world.is_attached:  # whose workers keep together by `worker.parts`
             self._wait_for_communicator()
@@ -77,6 +80,21 @@ class StepEnd:
         """True if the current step will wait for its exchanges (see `worker.step_wait`)."""
         return self._shared.wait_us > 0 and self._model_sync.can_hand_over
 
+    @property
+    def lead_tick(self) -> int:
+        """See `ProgressTracker.lead_tick`."""
+        return self._shared.lead_tick
+
+    @property
+    def last_tick(self) -> int:
+        """See `ProgressTracker.last_tick`."""
+        return self._shared.last_tick
+
+    @property
+    def missing_sites(self) -> int:
+        """The number of dead sites for which this one waits."""
+        return int(self._shared.counters()["missing_sites"])
+
     def _step_with_peers(self, thorough: bool) -> None:
         """End a step, and give the model the result of its exchanges if that comes in time."""
         shared = self._shared
@@ -95,9 +113,20 @@ class StepEnd:
         shared = self._shared
         start_s = time.perf_counter()
         while shared.mixed_step != shared.steps:
-            if time.perf_counter() > start_s + 1e-6 * shared.wait_us:  # 0 if nobody is awaited
+            waited_s = time.perf_counter() - start_s
+            if not self._may_wait_longer(waited_s):
                 break
-            time.sleep(POLL_S)
+            time.sleep(min(LONGEST_POLL_S, max(POLL_S, waited_s / 100)))
+
+    def _may_wait_longer(self, waited_s: float) -> bool:
+        shared = self._shared
+        if not self._limits.sites:
+            return waited_s <= 1e-6 * shared.wait_us  # 0 if nobody is awaited
+        if waited_s > LONGEST_POLL_S:
+            self._communicator.check()
+            if (shared.copied < shared.wanted.clip(max=shared.steps)).any():
+                self._model_sync.sync()  # the others may wait for a mean that needs it
+        return self.keeps_waiting(waited_s)
 
     def _wait_for_communicator(self) -> None:
         """Keep very short steps from outrunning a communicator that waits for a core."""

@@ -1,0 +1,194 @@
+"""Spread a site's steps over the ticks that all sites count (see `worker.lockstep`)."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+
+from decent.files.worker_log import say
+from decent.runtime.shared.waiting import Reminder, format_duration, name_workers
+from decent.runtime.training_process.checkpointer import Checkpointer
+from decent.runtime.training_process.progress import PAUSE_S, RunProgress
+from decent.runtime.training_process.session import PeerSession
+from decent.runtime.world import World
+from decent.worker.wire import messages as m
+
+MISSING = (
+    "{names} is missing, so all sites wait. Unless it returns within {time}, the run fails, and "
+    "can be resumed from here"
+)
+ENDED_BEFORE = (
+    "another site has ended its training when this one had made {step} steps. Its further steps "
+    "had no effect, because the model would forget the other sites. Give all the same number of "
+    "epochs, and no early stopping of their own"
+)
+
+
+class Site:
+    """The steps and the idle ticks of a worker with private data.
+
+    `meanwhile` is called repeatedly while it waits.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        session: PeerSession,
+        progress: RunProgress,
+        checkpointer: Checkpointer,
+        meanwhile: Callable[[], None],
+    ) -> None:
+        self.has_warned = False
+        """that its steps go on after another site's end"""
+        self._world = world
+        self._session = session
+        self._progress = progress
+        self._ticks = progress.ticks
+        self._checkpointer = checkpointer
+        self._meanwhile = meanwhile
+        self._length = 1
+        self._origin = 0, 0  # a step and its tick, from which the later ones are spread
+        self._missing: list[int] = []
+        self._polled_s = 0.0
+        self._reminder = Reminder(world.me, world.report)
+        session.step_end.keeps_waiting = self._keeps_waiting
+
+    @property
+    def has_begun(self) -> bool:
+        return self._progress.site is not None
+
+    def begin(self, length: int, samples: int) -> None:
+        """Tell the other sites how much data this one has, and wait for theirs.
+
+        `length` is the number of its steps, in the plan or else in a pass; 0 if that is not known.
+        """
+        progress = self._progress
+        progress.site = m.Site(length, samples, self._ticks.longest)
+        progress.send_progress(at_once=True, always=True)
+        progress.ask_for_peers(wait_s=None)
+        with Reminder(self._world.me, self._world.report) as reminder:
+            while awaited := [k for k, each in self._living().items() if not each.training.site]:
+                reminder.remind(f"waiting for the first step of {name_workers(awaited)}")
+                if progress.is_over:
+                    break
+                progress.wait_for_peers()
+        reports = [each.progress for each in progress.neighbours.values() if each.progress]
+        sites = [progress.site, *(each.training.site for each in reports if each.training.site)]
+        lengths = [each.length for each in sites]
+        agreed = max(each.ticks for each in sites)
+        self._ticks.longest = agreed or (max(lengths) if all(lengths) else 1)
+        self._length = min(length, self._ticks.longest) or self._ticks.longest
+        if all(each.samples for each in sites):
+            self._session.sample_share = samples / sum(each.samples for each in sites)
+        if progress.joined_after and not (progress.planned or self._world.is_attached):
+            self._origin = progress.step, self.tick  # a peer's ticks are all that it knows
+        progress.site = m.Site(self._length, samples, self._ticks.longest)
+        progress.send_progress(at_once=True, always=True)
+
+    def _living(self) -> dict[int, m.Progress]:
+        """Return the latest reports of the other sites that are neither dead nor finished."""
+        return {
+            site: report or m.Progress(m.Training())
+            for site, (is_dead, _, report) in self._progress.neighbours.items()
+            if not (is_dead or (report and report.ended))
+        }
+
+    # steps and ticks
+
+    @property
+    def tick(self) -> int:
+        return self._progress.own_steps + self._ticks.ahead
+
+    def _tick_after(self, step: int) -> int:
+        first_step, first_tick = self._origin
+        return first_tick + (step - first_step) * self._ticks.longest // self._length
+
+    @property
+    def lead_step(self) -> int:
+        """The step at which this site is level with the others; 0 unless it is far behind."""
+        lead = self._session.step_end.lead_tick
+        if lead <= self.tick:
+            return 0
+        first_step, first_tick = self._origin
+        return first_step + math.ceil((lead - first_tick) * self._length / self._ticks.longest)
+
+    @property
+    def is_past_end(self) -> bool:
+        """True if another site has ended, and this one has further steps than it."""
+        return self.tick > self._session.step_end.last_tick
+
+    @property
+    def is_out_of_step(self) -> bool:
+        """True if no other site would match the next step, which must then have no effect."""
+        step_end = self._session.step_end
+        return step_end.lead_tick > self.tick or self.tick >= step_end.last_tick
+
+    def lagging(self) -> list[int]:
+        """Return the living sites that have yet to reach this site's tick."""
+        self._progress.ask_for_peers(wait_s=None)
+        return [site for site, report in self._living().items() if report.step < self.tick]
+
+    def step(self, thorough: bool) -> None:
+        """End the step that was counted last, and the idle ticks that follow it."""
+        progress = self._progress
+        self._jump_to(self._tick_after(progress.step - 1) + 1)
+        self._end_tick(thorough)
+        self._idle_until(self._tick_after(progress.step))
+
+    def skip_to(self, step: int) -> None:
+        """Go on after `step`, without the ticks before it."""
+        self._jump_to(self._tick_after(step))
+
+    def end_pass(self, step: int, has_trained: bool) -> None:
+        """Go on to the tick at which all sites end the pass that ends here with `step`.
+
+        A pass may have fewer steps than were expected, if the script leaves out some batches.
+        """
+        longest = self._ticks.longest
+        self._origin = step, round(self._tick_after(step) / longest) * longest
+        if has_trained:
+            self._idle_until(self._tick_after(step))
+
+    def _jump_to(self, tick: int) -> None:
+        if tick > self.tick:
+            self._ticks.ahead += tick - self.tick
+            self._progress.send_progress()
+
+    def _idle_until(self, tick: int) -> None:
+        while self.tick < tick and not (self._progress.is_over or self.is_past_end):
+            self._progress.own_steps += 1
+            self._ticks.idle += 1
+            self._end_tick(thorough=False)
+            self._checkpointer.check(self._progress.own_steps)
+
+    # waiting
+
+    def _end_tick(self, thorough: bool) -> None:
+        with Reminder(self._world.me, self._world.report) as self._reminder:
+            self._session.step(thorough)
+
+    def _keeps_waiting(self, waited_s: float) -> bool:
+        """Say what a tick waits for, and return False if the run is over."""
+        progress = self._progress
+        self._checkpointer.check(progress.own_steps)  # the peers' messages may wait for it
+        now_s = time.perf_counter()
+        if waited_s > PAUSE_S and now_s > self._polled_s + 5 * PAUSE_S:
+            self._polled_s = now_s
+            self._meanwhile()
+            progress.poll_end_of_run()
+            lagging = self.lagging()
+            self._notice_missing_sites()
+            self._reminder.remind(f"waiting for {name_workers(self._missing or lagging)}")
+        return not progress.is_over
+
+    def _notice_missing_sites(self) -> None:
+        """Take a checkpoint when a site is lost, so that the run can be resumed from here."""
+        dead = [site for site, each in self._progress.neighbours.items() if each.dead]
+        missing = dead if self._session.step_end.missing_sites else []
+        if missing and not self._missing:
+            self._checkpointer.take(self._progress.own_steps)
+            limit = format_duration(self._world.config.work.missing_s)
+            text = MISSING.format(names=name_workers(missing), time=limit)
+            say(f"worker {self._world.me}: {text}")
+        self._missing = missing
