@@ -49,7 +49,7 @@ class Session:
     """this worker's weight in the merge, if a communicator has decided it"""
     joined_at = 0
     """the run's step when this worker was ready"""
-    sample_share = 1.0
+    site_share = 1.0
     """this site's share of all sites' samples, from its first step on"""
     site_statistics: SiteStatistics | None = None
     """what the sites tell each other; None unless the workers have private data"""

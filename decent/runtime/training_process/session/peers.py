@@ -156,7 +156,7 @@ class PeerSession(Session):
         self.common_model = CommonModelAccess(world, self._spec, *parts, self._lock, meanwhile)
         self._means = Means(world, shared, self._communicator)
         self._statistics_arrivals = 0
-        self.sample_share = 1 / spec.topology.n
+        self.site_share = 1 / spec.topology.n
         if world.config.work.data == "private":
             others = [each for each in range(spec.topology.n) if each != world.me]
             self.site_statistics = SiteStatistics(
