@@ -1,6 +1,6 @@
 """Six regions fit one Cox model of survival with breast cancer. Each reads only its own patients.
 
-    decent launch -n 6 --compare --set work.data=private examples/survival.py FOLDER
+    decent launch -n 6 --compare --private examples/survival.py FOLDER
 
 FOLDER is flamby/datasets/fed_tcga_brca in a clone of FLamby (du Terrail and others, arXiv
 2210.04620). The data are from The Cancer Genome Atlas, and have terms of their own.

@@ -13,6 +13,9 @@ from typing import Any, NotRequired, TypedDict
 Figures = Mapping[str, float | None]
 """measures by name; None if a value is unknown or not finite"""
 
+EMPTY = "its data set is empty. Check the path of its data"
+"""a value of `Status.no_batch`"""
+
 
 class ModelLoss(TypedDict):
     """A model's held-out loss, overall and on each worker's data."""
@@ -195,6 +198,8 @@ class Status(TypedDict, total=False):
     method: MethodNames
     phase: int
     """which training of its script this is, counted from 1"""
+    no_batch: str
+    """why a loader of a site has no batch, and the remedy"""
     error: tuple[str, str]
     """type and text of the error that has ended it"""
     sooner: SpeedupEstimate
@@ -284,6 +289,8 @@ class WorkerResult(TypedDict, total=False):
     lost: dict[str, float]
     """of a script without a `Gossip`: the share of its time for each cause in `limited_by`"""
     samples_trained: int
+    site_samples: int
+    """the size of a site's training set; 0 if that is not known"""
     whole_because: str
     """why the workers have not divided the steps of a script without a Gossip"""
     samples_left_out: SamplesLeftOut
@@ -496,6 +503,9 @@ class Summary(TypedDict):
     """the metrics of the workers' own models before the merge, averaged over the workers"""
     merged: Figures
     """the same metrics of the merged model"""
+    measured_by: NotRequired[list[int]]
+    """with `--private`, the sites whose mean is in `merged`; weighted by their training samples if
+    all of these are known"""
     merged_among: list[int]
     """ids of the workers that were merged"""
     left_out: list[int]

@@ -120,6 +120,10 @@ class WorkerFolder:
         """its address and public key"""
         self.first_model = path / "initial.json"
         """the shape of its model at the start"""
+        self.site = path / "site.json"
+        """with `--private`: digests of its labels and tokens"""
+        self.names = path / "names.json"
+        """with `--private`: the label for each digest, which stays on this machine"""
         self.ready = path / "ready.json"
         """whether it has begun to train; only if the run has several machines"""
         self.terms = path / "terms.json"
@@ -156,6 +160,7 @@ class WorkerFolder:
             self.terms,
             self.endpoint,
             self.first_model,
+            self.site,
             self.ready,
             self.alive,
             self.result,

@@ -27,6 +27,7 @@ from decent.inputs.script import Script
 from decent.launcher import secret_arguments
 from decent.launcher.capacity import check_capacity, startup_time_s, warn_of_shared_gpus
 from decent.launcher.resume import RunRecord, check_not_simulated
+from decent.launcher.sites.checks import check_sites, has_training_begun
 from decent.launcher.worker_process import ENDED, STARTING, UnseenPrograms, WorkerProcess
 from decent.merge import sets
 from decent.runtime.process import entry
@@ -187,6 +188,7 @@ class Supervisor:
         self._unseen = UnseenPrograms(self.processes if config.script.is_set else [])
         self._ready_s: float | None = None  # when all workers of this machine were first ready
         self._merged = set[int]()  # workers in the merged model, as a worker that is done reports
+        self._is_late = bool(run.returning) and has_training_begun(self._files)
 
     def start(self, absent: Collection[int] = ()) -> None:
         """Start the fork server and the workers of this machine, except the `absent` ones."""
@@ -260,6 +262,7 @@ class Supervisor:
                 code = process.child.exitcode
                 if code is not None:
                     self._handle_exit(process, code)
+            self._check_sites()
             control.change_workers(self)
             self._unseen.check()
             self._report_absent_workers()
@@ -284,6 +287,13 @@ class Supervisor:
         is_recent = self._ready_s is not None and time.perf_counter() < self._ready_s + GATE_S
         is_waiting = any(process.state == "ready" for process in self.processes)
         return GATE_REFRESH_S if is_recent and is_waiting else REFRESH_S
+
+    def _check_sites(self) -> None:
+        """Raise InputError if this is a run of sites that cannot train one model."""
+        config = self.config
+        if config.has_sites and config.script.is_set and self._run.group_size > 1:
+            is_late = self._is_late or any(each.rejoining for each in self.processes)
+            check_sites(self._files, self._run.name, self.processes, is_late)
 
     def _report_absent_workers(self) -> None:
         """Tell local workers not to wait for absent peers, once `min_workers` have started.
@@ -467,6 +477,7 @@ class Supervisor:
         reason = reason._replace(text=credentials.hide_secrets(reason.text, secrets))
         process.status["state"] = "dead"
         if reason.input_error is not None and not started:
+            self._check_sites()  # other classes are the reason for another shape
             raise reason.input_error(reason.text)
         at_s = round(time.perf_counter() - self._origin_s, 3)
         event: Fault = {"worker": process.worker, "at_s": at_s, "what": reason.text}

@@ -14,6 +14,7 @@ from typing import Any
 
 from decent.errors import ModelError
 from decent.merge_files.merge_inputs import MODELS, MergeInput
+from decent.model.row_names import UNNAMED, label_names
 
 Rows = dict[str, int]
 """the row of each label or token"""
@@ -23,7 +24,6 @@ EMBEDDING = re.compile(
     r"predictions\.(decoder|bias)|vocab_projector|final_logits_bias|^output\."
 )
 NOT_TOKENS = re.compile(r"position|token_type|[nN]orm|dense|lora_A|lora_embedding_B")
-UNNAMED = re.compile(r"LABEL_\d+")
 NO_MEANING = re.compile(r"^_|version$|dtype$|^use_cache$|^id2label$|^label2id$")
 """keys of a configuration that may differ"""
 
@@ -136,7 +136,7 @@ def _row_mismatch_error(
 def _class_label_rows(model: MergeInput) -> Rows:
     labels = _read_json_object(_companion_file(model, "config.json")).get("id2label") or {}
     with ModelError.about(f"id2label of {model.path.parent}"):
-        rows = {str(label): int(row) for row, label in labels.items()}
+        rows = {label: row for row, label in label_names(labels).items()}
     return rows if len(rows) == len(labels) else {}  # equal names cannot be told apart
 
 

@@ -51,6 +51,9 @@ def metrics_table(summary: Summary, width: int = 1000) -> Table:
         counted = len(among) - len(summary["left_out"])
         took_part = {*among, *(each["id"] for each in known_workers(summary))}
         merged += f" ({counted} of {format_count(len(took_part), 'worker')})"
+    if measured := summary.get("measured_by"):
+        names = [each["name"] for each in summary["workers"] if each["id"] in measured]
+        merged += ", mean of all sites" if measured == among else f", at {format_workers(names)}"
     alone = compare.get("alone", {})
     isolated = compare.get("isolated", {})
     all_reduce = compare.get("all-reduce", {})

@@ -147,6 +147,11 @@ def summarise(
         "interrupted": bool(outcome.get("interrupted")),
         "compare": compare,
     }
+    among = summary["merged_among"]
+    measured = [results[me] for me in among if results.get(me, {}).get("merged")]
+    if script and config.work.data == "private" and measured:
+        summary["merged"] = _mean_over_sites(measured)
+        summary["measured_by"] = [each["id"] for each in measured]
     if "compressor" in method:
         summary["compressor"] = method["compressor"]
     if "every" in method:
@@ -283,6 +288,17 @@ def _mean_metrics(metrics: Sequence[Mapping[str, float]]) -> Figures:
     """Return the mean of each metric over the workers that have it."""
     names = dict.fromkeys(name for each in metrics for name in each)
     return {name: fmean(each[name] for each in metrics if name in each) for name in names}
+
+
+def _mean_over_sites(results: Sequence[WorkerResult]) -> Figures:
+    """Return the mean of each metric of the merged model that all these sites have measured."""
+    samples = [each.get("site_samples", 0) for each in results]
+    means = {}
+    for name in results[0]["merged"]:
+        values = [value for each in results if (value := each["merged"].get(name)) is not None]
+        if len(values) == len(results):
+            means[name] = fmean(values, samples if all(samples) else None)
+    return means
 
 
 # faults

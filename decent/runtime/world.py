@@ -14,6 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 from decent.config import Config
 from decent.errors import ConfigError
@@ -82,6 +83,8 @@ class World:
     """are called before that, if the script itself creates it"""
     asked_for_rank: list[str] = field(default_factory=list)
     """the ways in which a script without a Gossip has asked which worker it is"""
+    training_data: Callable[[], list[Any]] = list
+    """returns the data sets that such a script trains on now"""
     whole_because: str = ""
     """a reason to give such a script whole batches"""
     is_attached: bool = False
@@ -102,6 +105,12 @@ class World:
     def ranks(self) -> int:
         """The number of processes that train each worker together."""
         return self.config.runtime.gpus_per_worker if self.config.script.is_set else 1
+
+    @property
+    def is_site(self) -> bool:
+        """True if this worker's script trains on private data, together with others."""
+        config = self.config
+        return config.has_sites and config.script.is_set and not config.apart
 
     @property
     def steps(self) -> int | None:

@@ -20,6 +20,7 @@ from decent.launcher import short_status
 from decent.launcher.agreement import LaunchSettings
 from decent.launcher.friends import data, invitation, upload
 from decent.launcher.servers import MachineMessage
+from decent.launcher.sites.checks import Site
 from decent.runtime.shared.endpoints import Endpoint
 from decent.runtime.training_process import schedulers
 from decent.runtime.training_process.common_start import FirstModel
@@ -31,6 +32,7 @@ PUBLISHED = {
     "terms.json": LaunchSettings,
     "endpoint.json": Endpoint,
     "initial.json": FirstModel,
+    "site.json": Site,
     "ready.json": dict[str, bool],
     "alive.txt": str,
     "result.json": WorkerResult,

@@ -217,6 +217,8 @@ class ScriptObserver:
             first_step = _restored_steps(optimizers) if is_first else 0
         self._pid = os.getpid()
         self._thread = threading.current_thread()
+        loaders = self.loaders
+        world = replace(world, training_data=lambda: [e.source.dataset for e in loaders.in_use])
         self.training = ScriptTraining(
             world, model, optimizers, self.loaders, self.framework, first_step
         )

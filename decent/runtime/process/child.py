@@ -53,6 +53,7 @@ from decent.runtime.process.threads import WorkerThreads
 from decent.runtime.shared.assignment import WorkerAssignment
 from decent.runtime.shared.processes import FAILED, INTERRUPTED, MISUSED
 from decent.runtime.training_process import preparing, seeding
+from decent.runtime.training_process.lifecycle import site_start
 from decent.runtime.world import World
 from decent.system import helper
 from decent.system.files import BINARY, NO_LINKS
@@ -243,6 +244,8 @@ def _run_as_main(here: World, threads: WorkerThreads) -> None:
         opened_files.log_opened_files(RunFolder(here.folder).worker(here.me).opened)
     preparing.replace_in_libraries()
     script = attaching.attach(here)
+    if here.is_site:
+        site_start.watch_loaders(here)
     set_environment(here, is_attached=script is not None)
     if script is not None:
         seeding.seed_unseeded_generators(here)

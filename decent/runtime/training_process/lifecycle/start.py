@@ -9,6 +9,7 @@ from decent.learning import scaled_rates
 from decent.model.arithmetic import arithmetic_environment
 from decent.runtime.training_process import seeding
 from decent.runtime.training_process.first_batch import FirstBatch
+from decent.runtime.training_process.lifecycle import site_start
 from decent.runtime.training_process.lifecycle.reporter import Reporter
 from decent.runtime.training_process.lifecycle.state import WorkerState
 from decent.runtime.training_process.session import PeerSession, communicator_spec
@@ -26,6 +27,10 @@ def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[
     state.result.add_fields(parameters=layout.numel)
     if world.config.runtime.record:
         state.result.add_fields(arithmetic=arithmetic_environment())
+    if world.is_site:
+        samples = site_start.publish_names(world, state.inventory.model)
+        given = state.settings.samples
+        state.result.add_fields(site_samples=given if given > 1 else samples)
     weight = state.merge_weight()
     on_cpu = all(device.type == "cpu" for device in state.inventory.devices)
     spec = communicator_spec(
