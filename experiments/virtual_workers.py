@@ -18,6 +18,7 @@ import torch
 from decent import config as configs
 from decent.learning.fingerprint import declared_fingerprint
 from decent.learning.scaled_rates import ScaledRates, joint_lr_scaling_power
+from decent.learning.site_norms import SiteNorms, needs_site_norms
 from decent.learning.site_statistics import SiteStatistics
 from decent.simulation.cluster import Cluster, Fault, Pace
 from decent.simulation.network import Network
@@ -127,6 +128,7 @@ def train(
     statistics = []
     if config.work.data == "private":
         statistics += [_site_statistics(worker, len(workers)) for worker in workers]
+    norms = _site_norms(config, learners, statistics, samples)
 
     def step(worker: Worker) -> None:
         learner = learners[worker.me]
@@ -141,6 +143,8 @@ def train(
             learner.step()
             parameters += learner.vector
         learner.vector[:] = parameters
+        if norms:
+            norms[worker.me].after_tick()
 
     def begin_step(worker: Worker) -> None:
         is_late = config.has_sites and not worker.wait.awaited
@@ -169,6 +173,8 @@ def train(
         encodes_heartbeats=False,
     )
     cluster.run(until=_all_have_the_model)
+    for each in norms:
+        each.close()
     model = cluster.merges[0].result if len(cluster.alive) == len(learners) - deaths else None
     connections = max(Counter(src for src, _ in network.pairs).values(), default=0)
     prompt = sum(each.context.stats.prompt_steps for each in workers) / steps / len(workers)
@@ -181,6 +187,22 @@ def _site_statistics(worker: Worker, sites: int) -> SiteStatistics:
     memos = worker.memos
     send = partial(memos.send, others, STATISTICS)
     return SiteStatistics(worker.me, send, memos.statistics.take, memos.chunk_bytes)
+
+
+def _site_norms(
+    config: configs.Config,
+    learners: Sequence[Any],
+    statistics: Sequence[SiteStatistics],
+    samples: Sequence[int],
+) -> list[SiteNorms]:
+    """Correct the batch norm of sites that have a `model`."""
+    model = getattr(learners[0], "model", None)
+    if not (statistics and model is not None and needs_site_norms(model, config)):
+        return []
+    return [
+        SiteNorms(each.model, own, partial(float, count))
+        for each, own, count in zip(learners, statistics, samples, strict=True)
+    ]
 
 
 def _death(worker: int, at_s: float) -> Fault:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import struct
 import zlib
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
@@ -54,7 +54,8 @@ class SiteStatistics:
         self._send = send
         self._take = take
         self._part_bytes = max(1, min(memo_bytes, memos.MOST_BYTES) - HEADER.size)
-        self._tellings = 0
+        self._tellings = Counter[int]()  # of this site, by topic
+        self._heard_at: dict[tuple[int, int], int] = {}  # that count, by topic and site
         self._told = defaultdict[int, dict[int, Told]](dict)  # by topic and site
         self._parts = defaultdict[int, dict[int, tuple[int, dict[int, bytes]]]](dict)
         """by site and topic, the number of the telling that is arriving, and its parts"""
@@ -66,26 +67,30 @@ class SiteStatistics:
         key = zlib.crc32(topic.encode())
         if not self._keep(key, self.me, Told(flat, weight)):
             return
-        self._tellings += 1
+        self._tellings[key] += 1
         content = flat.numpy().astype("u1" if are_bytes else "<f4").tobytes()
         starts = range(0, len(content), self._part_bytes)
         for part, start in enumerate(starts):
-            header = HEADER.pack(key, self._tellings, part, len(starts), weight, are_bytes)
+            header = HEADER.pack(key, self._tellings[key], part, len(starts), weight, are_bytes)
             self._send(header + content[start : start + self._part_bytes])
 
-    def latest(self, topic: str) -> dict[int, Told]:
+    def latest(self, topic: str, max_age: float = math.inf) -> dict[int, Told]:
         """Return the latest values of each site, this one included, in the order of the sites.
 
         Only those count that have the size of this site's, so there are none before it has told.
+        A site is left out if this one has told more than `max_age` times since it was heard.
         """
         for memo in self._take():
             if memo.sender != self.me and len(memo.content) > HEADER.size:
                 self._receive(memo.sender, memo.content)
-        told = self._told[zlib.crc32(topic.encode())]
+        key = zlib.crc32(topic.encode())
+        told = self._told[key]
         if self.me not in told:
             return {}
         size = len(told[self.me].values)
-        return {site: told[site] for site in sorted(told) if len(told[site].values) == size}
+        oldest = self._tellings[key] - max_age
+        recent = [site for site in sorted(told) if self._heard_at[key, site] >= oldest]
+        return {site: told[site] for site in recent if len(told[site].values) == size}
 
     def _receive(self, site: int, content: bytes) -> None:
         key, telling, part, count, weight, are_bytes = HEADER.unpack_from(content)
@@ -108,4 +113,5 @@ class SiteStatistics:
         is_valid = 0 < told.weight < math.inf and bool(told.values.isfinite().all())
         if is_valid:
             self._told[key][site] = told
+            self._heard_at[key, site] = self._tellings[key]
         return is_valid

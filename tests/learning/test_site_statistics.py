@@ -72,3 +72,13 @@ def test_a_site_has_room_for_few_topics() -> None:
         assert reader.latest(topic) == {}
         reader.tell(topic, torch.ones(1), 1.0)
         assert (0 in reader.latest(topic)) == (int(topic) < MAX_TOPICS)
+
+
+def test_a_silent_site_counts_only_up_to_an_age() -> None:
+    sender, reader, _ = pair()
+    sender.tell("a", torch.ones(1), 1.0)
+    for age in range(4):
+        reader.tell("a", torch.ones(1), 1.0)
+        reader.tell("b", torch.ones(1), 1.0)
+        assert (0 in reader.latest("a", max_age=2)) == (age <= 2)
+    assert 0 in reader.latest("a")

@@ -608,6 +608,8 @@ class ScriptTraining:
                     self._meetings, MeansOnDemand
                 )
                 self._meetings.sync_with_peers(is_needed or (is_last and is_likely), is_likely)
+                if self._meetings.has_common_model and self.gossip.peer_session is not None:
+                    self.gossip.peer_session.pool_norms()
             self._overlap.on_interruption()
 
     @property

@@ -19,6 +19,7 @@ from decent.files.records import Status
 from decent.files.worker_log import say
 from decent.learning import disagreement
 from decent.learning.optimizer import check_step_size
+from decent.learning.site_norms import SiteNorms, needs_site_norms
 from decent.learning.site_statistics import SiteStatistics
 from decent.model.inventory import ParameterInventory
 from decent.model.run_adapters import has_adapters
@@ -157,6 +158,7 @@ class PeerSession(Session):
         self._means = Means(world, shared, self._communicator)
         self._statistics_arrivals = 0
         self.site_share = 1 / spec.topology.n
+        self._norms: SiteNorms | None = None
         if world.config.work.data == "private":
             others = [each for each in range(spec.topology.n) if each != world.me]
             self.site_statistics = SiteStatistics(
@@ -165,6 +167,8 @@ class PeerSession(Session):
                 self._take_statistics,
                 self.limits.chunk * shared.state.itemsize,
             )
+            if access is None and needs_site_norms(self._model, world.config):
+                self._norms = SiteNorms(self._model, self.site_statistics, lambda: self.site_share)
         self._hooks.register()
 
     def _make_model_sync(
@@ -259,6 +263,13 @@ class PeerSession(Session):
     def step(self, thorough: bool) -> None:
         self.common_model.restore_own_changes()
         self.step_end.run(thorough)
+        if self._norms is not None:
+            self._norms.after_tick()
+
+    def pool_norms(self) -> None:
+        """Give the norm layers of a site the statistics of all sites that have just met."""
+        if self._norms is not None:
+            self._norms.meet(abs(self.common_model.met_step), self.limits.silent_s)
 
     def sync(self) -> None:
         self._model_sync.sync()
@@ -424,6 +435,8 @@ class PeerSession(Session):
 
     def close(self) -> dict[str, Any]:
         self._stop_sync()
+        if self._norms is not None:
+            self._norms.close()
         return self._communicator.close()
 
     def _stop_sync(self) -> None:
