@@ -18,6 +18,7 @@ import torch
 from decent import config as configs
 from decent.learning.fingerprint import declared_fingerprint
 from decent.learning.scaled_rates import ScaledRates, joint_lr_scaling_power
+from decent.learning.shared_moments import SharedMoments
 from decent.learning.site_norms import SiteNorms, needs_site_norms
 from decent.learning.site_statistics import SiteStatistics
 from decent.simulation.cluster import Cluster, Fault, Pace
@@ -116,6 +117,7 @@ def train(
     many `samples`, and spreads the number of steps in `lengths` over the `steps` of the longest.
     """
     config = configs.load(None, [f"workers={len(learners)}", f"steps={steps}", *words])
+    moments = [SharedMoments([each.optimizer]) for each in learners if config.has_sites]
     workers = _workers(config, learners, bits, seed, pieces, shapes, limits)
     stepped_s = [0.0]
     part = Part(1 / len(workers)) if is_divided else None
@@ -142,6 +144,9 @@ def train(
             parameters -= learner.vector
             learner.step()
             parameters += learner.vector
+            if moments:
+                sent = worker.context.stats.bytes_sent / (len(workers) - 1)
+                moments[worker.me].exchange(statistics[worker.me], samples[worker.me], sent)
         learner.vector[:] = parameters
         if norms:
             norms[worker.me].after_tick()

@@ -174,10 +174,12 @@ def _call_with_checked_options(
 def _matches_option_type(value: Any, option: inspect.Parameter) -> bool:
     """Return whether `value` has a valid type for the parameter `option`, judged by its default.
 
-    A dict is also valid if the parameter is annotated as a Mapping.
+    A dict is also valid if the parameter is annotated as a Mapping, and likewise a bool.
     """
     default = option.default
     if isinstance(value, Mapping) and "Mapping" in str(option.annotation):
+        return True
+    if isinstance(value, bool) and "bool" in str(option.annotation):
         return True
     if isinstance(default, float):
         return isinstance(value, (int, float)) and not isinstance(value, bool)

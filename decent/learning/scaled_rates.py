@@ -6,6 +6,7 @@ rates are restored when a step ends.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -15,6 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from decent.schedule import Continuous, Schedule
+from decent.worker.continuous.drift import LR_FACTOR
 
 NORMALISED = re.compile("Adam|Muon|Lion|RMSprop|Adafactor")
 """names of optimizers whose steps do not grow with the gradient, so that they cannot explode"""
@@ -80,6 +82,8 @@ class ScaledRates:
         keeps_decay: bool = False,
     ) -> None:
         self.factor = 1.0
+        self._limit = math.inf  # of a rate, as a multiple of the script's highest one
+        self._power = min(map(lr_scaling_power, optimizers), default=0.0) or 1.0
         self._progress = progress
         self._highest: dict[int, float] = {}  # rate of the script, by the id of a group
         self._keeps_decay = keeps_decay
@@ -90,10 +94,15 @@ class ScaledRates:
             self._handles.append(optimizer.register_step_pre_hook(self._before_step))
             self._handles.append(optimizer.register_step_post_hook(self._after_step))
 
-    def set_factor(self, factor: float) -> None:
-        """Set the learning-rate multiplier for the following steps. Call it between two steps."""
+    def set_factor(self, factor: float, further: float = 1.0) -> None:
+        """Set the method's `factor` for the following steps, and a `further` one of the caller.
+
+        Call it between two steps. A `factor` below 1 comes from the correction of drift, under
+        which the common model makes at most the script's longest steps; with SGD half of them.
+        """
         self._restore_rates()  # if the last step has raised an error
-        self.factor = factor
+        self.factor = factor * further
+        self._limit = LR_FACTOR * self._power * further if factor < 1 else math.inf
 
     def close(self) -> None:
         """Restore the learning rates, and remove the hooks from the optimizers."""
@@ -110,7 +119,7 @@ class ScaledRates:
                 if (
                     self._keeps_decay
                     and self.factor
-                    and _has_decoupled_weight_decay(optimizer, group)
+                    and has_decoupled_weight_decay(optimizer, group)
                 ):
                     changes["weight_decay"] = group["weight_decay"] / self.factor
                 self._rates.append((group, {name: group[name] for name in changes}))
@@ -122,9 +131,8 @@ class ScaledRates:
             return rate * self.factor
         highest = self._highest[id(group)] = max(rate, self._highest.get(id(group), 0.0))
         done = self._progress()
-        if done is None:
-            return rate * self.factor
-        return min(rate * self.factor, highest * (1 + FADING * max(0.0, 1 - done)))
+        fading = math.inf if done is None else 1 + FADING * max(0.0, 1 - done)
+        return min(rate * self.factor, highest * min(fading, self._limit)) if highest else 0.0
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_step(self, *_: Any) -> None:
@@ -139,7 +147,7 @@ class ScaledRates:
             group.update(values)
 
 
-def _has_decoupled_weight_decay(optimizer: Optimizer, group: dict[str, Any]) -> bool:
+def has_decoupled_weight_decay(optimizer: Optimizer, group: dict[str, Any]) -> bool:
     """Return whether the parameter group uses decoupled weight decay, as AdamW does."""
     is_decoupled = group.get("decoupled_weight_decay", DECOUPLED.search(type(optimizer).__name__))
     return bool(is_decoupled and group.get("weight_decay"))

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 
 from decent.files.records import WorkerResult
 from decent.observe.formatting import format_workers
-from decent.worker.continuous.drift import describe_drift
 from decent.worker.continuous.sender import MUCH_UNSENT
 
 CHECK = "Check its learning rate and its data"
@@ -55,7 +54,6 @@ def warn_of_changes(results: Sequence[WorkerResult], is_cut_short: bool = False)
         if not is_cut_short or len(each.get("merged_among") or []) > 1
         if (share := (each.get("stats") or {}).get("unsent_share", 0)) > MUCH_UNSENT
     ]
-    found += sorted({describe_drift(each.get("stats") or {}) for each in results} - {""})
     unchanged = [each["id"] for each in results if each.get("unchanged")]
     if unchanged:
         found.append(

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from itertools import count
 from operator import itemgetter
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar, Literal, cast
 
 import numpy as np
 
@@ -123,14 +123,19 @@ class Continuous:
 
     A worker sends as many as its links carry. The schedule needs the complete graph. With
     `scale_lr`, the optimizers' learning rates are raised with the number of workers.
-    `correct_drift` helps SGD with momentum if each worker has only one or two of the classes.
+    `correct_drift` keeps workers with unlike data from pulling the model apart. With "auto", a run
+    of sites begins it when their updates undo each other.
     """
 
     scale_lr: bool = True
-    correct_drift: bool = False
+    correct_drift: bool | Literal["auto"] = "auto"
 
     def __post_init__(self) -> None:
-        if self.correct_drift and not self.scale_lr:
+        if self.correct_drift not in (True, False, "auto"):
+            raise ScheduleError(
+                f"correct_drift cannot be {self.correct_drift!r}", remedy="use auto, true or false"
+            )
+        if self.correct_drift is True and not self.scale_lr:
             raise ScheduleError(
                 "correct_drift changes the learning rate, which scale_lr=false forbids",
                 remedy="remove one of the two",

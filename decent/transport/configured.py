@@ -68,6 +68,7 @@ def run_settings(config: Config, values: int, itemsize: int, remote: bool) -> Ru
         limits=limits(config, values, itemsize, remote),
         codec=make_codec(config),
         merges_at_rest=config.merge.of == "rest",
+        detects_drift=config.has_sites,
         heals=config.heals,
         shares_progress=config.shares_progress and config.method.name == "network",
         leaves_out_stale=config.method.name == "network",

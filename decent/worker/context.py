@@ -134,8 +134,6 @@ class Stats(Checkpointed):
     link_bound_rounds: int = 0  # rounds in which the link was much too slow for the steps
     processor_bound_rounds: int = 0  # likewise for the processor
     drift_rounds: int = 0  # rounds in which they have set unsent changes aside
-    opposed_rounds: int = 0  # rounds in which correcting drift might have helped
-    wants_drift_correction: bool = False
     sent_squared: float = 0.0  # the sum of the squared norms of the changes that they have sent
     unsent_share: float = 0.0  # the squared norm of the rest, as a share of both
     speed: float = 1.0  # its samples in a second, divided by those of the fastest worker

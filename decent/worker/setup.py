@@ -36,6 +36,8 @@ class RunSettings:
     papers"""
     lr_power: float = 0.0
     """how far continuous means may raise the step size (see `learning.scaled_rates`)"""
+    detects_drift: bool = False
+    """whether continuous means may begin to correct drift by themselves"""
     first_step: int = 0
     """the step of the initial parameters. Continuous means begin with those of the highest step"""
     merges_at_rest: bool = False

@@ -11,11 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decent import config as configs
 from decent.errors import ScheduleError
 from decent.observe.audit.balance import audit
-from decent.observe.changes import warn_of_changes
 from decent.schedule import Continuous, stream
 from decent.testing import Cluster, Pace, kill, resume
+from decent.transport import configured
 from decent.worker import Worker
 from decent.worker.continuous import drift, step_size
 from decent.worker.handover import ModelCopyLag
@@ -78,14 +79,16 @@ def rounds_aside(c: Cluster) -> list[int]:
     return [worker.context.stats.drift_rounds for worker in c.workers.values()]
 
 
-def warnings_of(c: Cluster) -> list[str]:
-    stats = [worker.context.stats.as_dict() for worker in c.workers.values()]
-    return warn_of_changes([{"id": me, "stats": each} for me, each in enumerate(stats)])
+def sites(learner: Callable[[Worker], None]) -> Cluster:
+    c = private(learner, 1, schedule=Continuous())
+    for worker in c.workers.values():
+        means(worker).replica.drift.is_detected = True
+    return c
 
 
 def error_of(lr: float, lag: int, momentum: float, corrects: bool) -> float:
     limits = replace(LIMITS, chunk=VALUES)
-    schedule = CORRECTED if corrects else Continuous()
+    schedule = CORRECTED if corrects else Continuous(correct_drift=False)
     c = private(Descent(lr, lag, momentum), lag, steps=LONG, limits=limits, schedule=schedule)
     return float(np.std(merged(c) - OPTIMUM))
 
@@ -122,7 +125,7 @@ def test_a_step_that_is_far_too_long_is_shortened() -> None:
 
 
 def set_aside_without_cutting(
-    before: drift.ErrorFeedback | None, difference: Array, step: int, lag: int
+    before: drift.ErrorFeedback | None, difference: Array, step: int, lag: int, pace: float
 ) -> tuple[drift.ErrorFeedback, float]:
     return drift.ErrorFeedback(step, difference, 0.1 * lag * difference), 0.0
 
@@ -165,17 +168,52 @@ def test_noise_is_no_drift() -> None:
     def wander(worker: Worker) -> None:
         worker.slots.array[0] += step_of(worker.me, worker.context.clock.steps)
 
-    c = private(wander, 1, schedule=Continuous())
-    merged(c)
-    assert warnings_of(c) == []
-
-
-def test_the_default_corrects_nothing_and_suggests_the_key() -> None:
-    c = private(oppose, 1, schedule=Continuous())
+    c = sites(wander)
     merged(c)
     assert rounds_aside(c) == [0] * WORKERS
-    [warning] = warnings_of(c)
-    assert warning.endswith("--set schedule.correct_drift=true")
+
+
+@pytest.mark.parametrize("power", [0.5, 1.0], ids=["SGD", "Adam"])
+def test_sites_that_oppose_each_other_begin_to_correct(power: float) -> None:
+    c = sites(oppose)
+    for worker in c.workers.values():
+        means(worker).replica.step_size.power = power
+    merged(c)
+    assert min(rounds_aside(c)) > 10
+
+
+@pytest.mark.parametrize(
+    ("words", "is_wanted", "is_detected"),
+    [
+        ([], False, False),
+        (["work.data=private"], False, True),
+        (["work.data=private", "schedule.correct_drift=auto"], False, True),
+        (["work.data=private", "schedule.correct_drift=false"], False, False),
+        (["schedule.correct_drift=true"], True, False),
+    ],
+)
+def test_only_sites_decide_by_themselves(
+    words: list[str], is_wanted: bool, is_detected: bool
+) -> None:
+    config = configs.load(None, ["workers=2", "averaging=all", *words])
+    dynamics = config.make_dynamics()
+    settings = configured.run_settings(config, VALUES, 4, remote=False)
+    schedule = config.make_schedule()
+    worker = Worker(
+        0, config.make_topology(), dynamics, schedule, dynamics.initial(START), settings
+    )
+    found = means(worker).replica.drift
+    assert (found.is_wanted, found.is_detected) == (is_wanted, is_detected)
+
+
+@pytest.mark.parametrize("every", [1, 2, 5, 20])
+def test_idle_ticks_do_not_make_a_step_look_long(every: int) -> None:
+    aside = None
+    for tick in range(1, 200):
+        unsent = np.zeros(4) if aside is None else aside.unsent
+        difference = unsent + (1e-9 if tick % every else 1.0)
+        aside, cut = drift.next_error_feedback(aside, difference, tick, 1, 1 / every)
+        assert tick <= drift.LOST_ROUNDS or not np.any(cut)
 
 
 def test_a_run_that_began_to_correct_by_itself_goes_on_after_a_resume() -> None:
@@ -185,7 +223,6 @@ def test_a_run_that_began_to_correct_by_itself_goes_on_after_a_resume() -> None:
         means(worker).restore(means(worker).state() | {"drifts": True})
     merged(c)
     assert min(rounds_aside(c)) > 10
-    assert warnings_of(c) == []
 
 
 def test_the_correction_is_refused_if_rates_must_stay() -> None:
@@ -193,15 +230,19 @@ def test_the_correction_is_refused_if_rates_must_stay() -> None:
         Continuous(scale_lr=False, correct_drift=True)
 
 
+def test_an_unknown_value_of_the_key_is_refused() -> None:
+    with pytest.raises(ScheduleError, match="cannot be 'yes'"):
+        configs.load(None, ["schedule.correct_drift=yes"]).make_schedule()
+
+
 @pytest.mark.long
 def test_nothing_is_set_aside_where_that_does_not_help() -> None:
-    same, adam, clamped = (private(oppose, 1) for _ in range(3))
+    same, fixed_rate, clamped = (private(oppose, 1) for _ in range(3))
     for me in range(WORKERS):
         same.workers[me].run_progress.training = Training(data=1)
-        means(adam.workers[me]).replica.step_size.power = 1.0
+        means(fixed_rate.workers[me]).replica.step_size.power = 0.0
         clamped.workers[me].context.take_written = lambda chunks: True
     slow = private(oppose, 1, paces=[Pace(STEP_S), Pace(STEP_S), Pace(4 * STEP_S)])
-    for c in (same, adam, clamped, slow):
+    for c in (same, fixed_rate, clamped, slow):
         merged(c)
         assert rounds_aside(c) == [0] * WORKERS
-        assert any("correct_drift has no effect" in each for each in warnings_of(c))

@@ -80,7 +80,9 @@ class AttachedGossip(Gossip):
 
     @property
     def scales_rates(self) -> bool:
-        """True if all optimizers are Adam-like, and decent may scale up their learning rates."""
+        """True if all optimizers are Adam-like, and need the factor of `attached.step_size`."""
+        if self.world.config.has_sites:  # their method sets the step size
+            return False
         is_allowed = (
             getattr(self._state.settings.method.schedule, "scale_lr", True) and self._session.joined
         )
@@ -116,7 +118,7 @@ class AttachedGossip(Gossip):
         """Record that the script has finished `step`, and scale the next learning rate."""
         self._state.progress.begin(step - 1, self._state.progress.own_steps)
         self.step(loss=loss)
-        self._state.rates.set_factor(lr_factor * self._state.group.lr_factor)
+        self._state.rates.set_factor(self._state.group.lr_factor, lr_factor)
 
     def advance_without_training(self, step: int, takes_updates: bool = True) -> None:
         """Advance to `step` without training, and now and then take the peers' updates."""

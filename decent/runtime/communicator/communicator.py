@@ -34,7 +34,6 @@ from decent.runtime.shared.locks import ChunkLock
 from decent.runtime.shared.shared_state import SharedState
 from decent.system.children import Parent
 from decent.worker import CheckpointSpan, Driver, Packet, TreeAllReduce, Worker
-from decent.worker.continuous.drift import ROUNDS_TO_ADVISE, describe_drift
 from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.gossip.blocks import Tensors
 from decent.worker.gossip.choice import advise_gossip
@@ -398,10 +397,8 @@ class Communicator:
             )
 
     def _log_advice(self) -> None:
-        """Log once that the correction of drift is missing, or that gossip would do better."""
+        """Log once that gossip would do better, if that is so."""
         stats = self.worker.context.stats
-        if stats.means >= ROUNDS_TO_ADVISE:
-            self._log_once("drift", describe_drift(vars(stats)))
         if self._suits_factors and stats.means >= LEAST_ROUNDS:
             self._log_once("links", advise_gossip(stats.link_bits))
 

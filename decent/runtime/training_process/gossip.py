@@ -166,6 +166,7 @@ class Gossip:
             self._control.poll_after_step()
         self._control.stop_if_asked()
         progress.find_target()
+        state.exchange_moments()
         state.synchronise_group()
         if progress.is_over and (was_over or not progress.loop_stops_with_run):
             self._end_script()
@@ -360,7 +361,7 @@ class Gossip:
             return self._reporter.stats
         state.is_closed = True
         self.world.readers.end()
-        state.rates.close()
+        state.release_optimizers()
         atexit.unregister(self.close)
         try:
             shutdown.save_unfinished_work(state, self._reporter, self._control)

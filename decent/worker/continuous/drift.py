@@ -8,17 +8,19 @@ Such *drift* shows in the sums u_j of each worker's recent updates. Their *oppos
     O = Σ ‖u_j‖² / ‖Σ u_j‖²
 
 O is 1 for noise, less if the workers agree, and far more if they undo each other's work. If it
-stays high, the run suggests `schedule.correct_drift`. That is no default, because it slows down
-training on mildly different data. With it, a worker does this:
+stays high, sites begin to correct the drift, and go on to the end. Any earlier, the correction
+would slow them down. With it, a worker does this:
 
 1. It *sets its unsent changes aside*, and so computes its gradients at a. They are sent as before
    (error feedback: Karimireddy et al., arXiv 1901.09847). The step that training makes meanwhile is
    expected to be like the latest one, and is set aside in advance.
 2. Such a gradient acts on a some steps later, and with momentum that makes training oscillate. So
-   the parameters *look ahead*: they follow the latest updates further than a does.
+   the parameters *look ahead*: they follow the latest updates further than a does. A step that
+   waits for its exchanges needs neither this, nor to be set aside in advance.
 3. Nothing undoes a step that is far too long before it is sent. So such a step is shortened.
 
-This is for SGD with momentum; it does not help Adam. experiments/niid-bench has the measurements.
+Late gradients also bear less of a raised rate, so `learning.scaled_rates` limits it.
+experiments/sites and experiments/niid-bench have the measurements.
 
 It gives up the exact sum: changes that are unsent when the correction begins are dropped, and so is
 the excess of a shortened step.
@@ -26,8 +28,7 @@ the excess of a shortened step.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -36,9 +37,8 @@ from decent.worker.slots import Array
 OPPOSITION_MEMORY = 0.9
 """The weight of an update in u_j after one more round. Sums of only two or three rounds are mostly
 noise and oscillation, above all in real runs and at high learning rates."""
-OPPOSED = 5.0
-"""the opposition above which a round counts towards that suggestion"""
-ROUNDS_TO_ADVISE = 50
+OPPOSED, OPPOSED_ROUNDS = 1.7, 10
+"""The correction begins after the opposition was above this for so many rounds in a row."""
 DELAY_TO_BEGIN, DELAY_TO_END = 2.5, 4.0
 """the maximum staleness of updates, in steps, for the correction to begin and to continue"""
 
@@ -51,6 +51,8 @@ LOOK_AHEAD = 3.0
 """the multiple of the latest round's updates by which the parameters lead the common model"""
 LONGEST = 1.5
 """a step is shortened to this multiple of the usual length"""
+IDLE = 0.01
+"""below this share of the usual length, a site has made no step in its tick"""
 ADAPTATION = 0.02
 """the weight of the latest step in the usual length"""
 MOST_GROWTH = 1.03
@@ -59,29 +61,15 @@ FIRST_ROUNDS = 4
 """the rounds to observe before the staleness, or the usual length of a step, is trusted"""
 
 
-def describe_drift(stats: Mapping[str, Any]) -> str:
-    """Return advice if a worker's `stats` show that the correction is missing, or has no effect."""
-    if stats.get("drift_rounds"):
-        return ""
-    if stats.get("wants_drift_correction"):
-        return (
-            "schedule.correct_drift has no effect. It needs --private, SGD with momentum, "
-            "machines of similar speed, and steps that take longer than a message"
-        )
-    if 2 * stats.get("opposed_rounds", 0) > max(ROUNDS_TO_ADVISE, stats.get("means") or 0):
-        return (
-            "the workers' data pull the model apart. If it learns badly, "
-            "add --set schedule.correct_drift=true"
-        )
-    return ""
-
-
 class DriftCorrection:
     """Decides in which rounds drift is corrected."""
 
     def __init__(self) -> None:
         self.is_wanted = False
+        self.is_detected = False
+        """whether it becomes wanted once the updates oppose each other"""
         self._watched_rounds = 0
+        self._opposed_rounds = 0
         self._corrected_rounds = 0  # in a row, with the next one
 
     @property
@@ -99,9 +87,11 @@ class DriftCorrection:
         """The factor that scales updates up, to compensate for the reduced learning rate."""
         return 1 / LR_FACTOR if self.has_short_steps else 1.0
 
-    def on_round(self, delay: float) -> None:
+    def on_round(self, delay: float, opposition: float) -> None:
         """Decide whether the next round corrects drift. Updates are `delay` steps stale."""
         self._watched_rounds += 1
+        self._opposed_rounds = self._opposed_rounds + 1 if opposition > OPPOSED else 0
+        self.is_wanted |= self.is_detected and self._opposed_rounds >= OPPOSED_ROUNDS
         is_prompt = delay <= (DELAY_TO_END if self.is_corrected else DELAY_TO_BEGIN)
         if self.is_wanted and is_prompt and self._watched_rounds > FIRST_ROUNDS:
             self._corrected_rounds += 1
@@ -124,6 +114,7 @@ class ErrorFeedback(NamedTuple):
     """the running average of a step's norm"""
     rounds: int = 1
     """the number of rounds in which changes were set aside"""
+    look_ahead: float = LOOK_AHEAD
 
     @property
     def total(self) -> Array:
@@ -132,30 +123,36 @@ class ErrorFeedback(NamedTuple):
 
 
 def next_error_feedback(
-    before: ErrorFeedback | None, difference: Array, step: int, lag: int
+    before: ErrorFeedback | None, difference: Array, step: int, lag: int, pace: float = 1.0
 ) -> tuple[ErrorFeedback, Array | float]:
     """Return the error-feedback buffer after `step`, and the changes that are clipped away.
 
     `difference` has the unsent changes. It loses what is cut off, and becomes a part of the result.
-    Training makes `lag` further steps before its model follows.
+    Training makes `lag` further steps before its model follows. A site makes a step only in the
+    share `pace` of those that are counted.
     """
+    look_ahead = LOOK_AHEAD if lag else 0.0
     if before is not None and step <= before.step:
         return before._replace(unsent=difference), 0.0
     rounds = 1 if before is None else before.rounds + 1
     if before is None or rounds <= LOST_ROUNDS:
         everything = difference.copy()
         difference[:] = 0
-        return ErrorFeedback(step, difference, np.zeros_like(difference), rounds=rounds), everything
+        offset = np.zeros_like(difference)
+        return ErrorFeedback(step, difference, offset, 0.0, rounds, look_ahead), everything
 
     steps = step - before.step
     change = difference - before.unsent
     length = float(np.linalg.norm(change)) / steps
-    usual = before.usual if before.usual and rounds > LOST_ROUNDS + FIRST_ROUNDS else length
+    usual = before.usual
+    if rounds <= LOST_ROUNDS + FIRST_ROUNDS / pace:
+        usual = max(usual, length)
     cut: Array | float = 0.0
-    if length > LONGEST * usual:
+    if length > LONGEST * usual > 0:
         cut = change * (1 - LONGEST * usual / length)
         difference -= cut
         change -= cut
-    usual = min(MOST_GROWTH * usual, usual + ADAPTATION * (length - usual))
-    change *= lag / steps
-    return ErrorFeedback(step, difference, change, usual, rounds), cut
+    if length > IDLE * usual:
+        usual = min(MOST_GROWTH * usual, usual + ADAPTATION * (length - usual))
+    change *= lag * pace / steps
+    return ErrorFeedback(step, difference, change, usual, rounds, look_ahead), cut

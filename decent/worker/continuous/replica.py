@@ -17,7 +17,7 @@ from decent.worker.codes.sparse import SparseVector
 from decent.worker.context import Context
 from decent.worker.continuous.blocks import LEAST_COLLECTORS, Block, BlockSums, ModelBlocks
 from decent.worker.continuous.breaks import PeerOutages
-from decent.worker.continuous.drift import LOOK_AHEAD, DriftCorrection, ErrorFeedback
+from decent.worker.continuous.drift import DriftCorrection, ErrorFeedback
 from decent.worker.continuous.held import HeldPart, HeldParts
 from decent.worker.continuous.history import StoredUpdate, UpdateHistory, history_capacity_bytes
 from decent.worker.continuous.screen import OutlierScreen
@@ -292,11 +292,12 @@ class Replica:
             return
         if piece in self.aside:
             offset = self.aside[piece].offset
+            look_ahead = self.aside[piece].look_ahead
             if isinstance(update, DenseVector):
-                update.add_to(offset, -LOOK_AHEAD * UNIT)
+                update.add_to(offset, -look_ahead * UNIT)
             else:
-                offset[update.positions] -= LOOK_AHEAD * self._as_floats(update)
-            self._add_to_parameters(piece, update, factor + LOOK_AHEAD)
+                offset[update.positions] -= look_ahead * self._as_floats(update)
+            self._add_to_parameters(piece, update, factor + look_ahead)
         elif not self._hold(entry, update, factor):
             self._add_to_parameters(piece, update, factor)
 

@@ -408,8 +408,9 @@ class Sender:
         is_usual = weight and not (report.written or is_straggler or self.ending)
         if self._replica.drift.is_corrected and is_usual:
             before = self._replica.aside.get(round.piece)
-            lag = self._context.handover.lag
-            aside, cut = drift.next_error_feedback(before, difference, report.step, lag)
+            lag = 0 if self.is_hurrying else self._context.handover.lag
+            pace = self._progress.pace
+            aside, cut = drift.next_error_feedback(before, difference, report.step, lag, pace)
             changes = Changes.of(difference, changes.common_norm)
         send_dense = None
         send_selected = None
@@ -562,11 +563,15 @@ class Sender:
 
     def _staleness(self) -> float:
         """Estimate the staleness of an update, in steps of the fastest worker."""
+        if len(self._wait.awaited) >= len(self._replica.live_peers) > 0:
+            return 0.0
         way_s = max(
             (other.round_trip_s / 2 for other in self._replica.live_peers), default=math.inf
         )
         reports = self._progress.all_reports()
         steps_s = [each.step_s for each in reports if each.step_s] or [self.round_s]
+        if self._progress.training.site:  # all have the pace of the slowest
+            steps_s = [max(steps_s)]
         steps = max(self._planned_steps, self._context.handover.lag)
         return (steps * max(steps_s) + way_s) / min(steps_s)
 
@@ -574,14 +579,10 @@ class Sender:
         """Decide after a round whether the next one corrects drift."""
         replica = self._replica
         stats = self._context.stats
-        stats.wants_drift_correction = replica.drift.is_wanted
         replica.data_differ = self._progress.data_differ
-        is_sgd = 0 < replica.step_size.power < 1
-        if is_sgd and replica.data_differ and not self._has_script_written:
+        if replica.step_size.power and replica.data_differ and not self._has_script_written:
             delay = self._staleness() + bool(round.collectors) * self._planned_steps
-            replica.drift.on_round(delay)
-            is_opposed = replica.step_size.opposition > drift.OPPOSED
-            stats.opposed_rounds += is_opposed and delay <= drift.DELAY_TO_BEGIN
+            replica.drift.on_round(delay, replica.step_size.opposition)
         else:
             replica.drift.stop()
         replica.screen.scale = replica.drift.update_scale / math.sqrt(self._progress.pace)
@@ -691,11 +692,12 @@ class Sender:
         training = self._progress.training
         part = self.update_weight()
         machines = min(workers, part.machines)
-        if corrects_drift or training.part is not None:  # an unchanged script keeps its step size
+        if training.part is not None and step_size.power < 1:  # as on all the data, with SGD
             machines = 1.0
         warm = warmup_progress(self._progress.step, training.planned)
-        step_size.on_round(round.share, round.length, machines, warm, bool(round.collectors))
+        has_no_gain = corrects_drift or bool(round.collectors)
+        step_size.on_round(round.share, round.length, machines, warm, has_no_gain)
         stats = self._context.stats
         stats.speed = part.speed if self._progress.is_speed_known else 1.0
-        stats.lr_factor = drift.LR_FACTOR if corrects_drift else step_size.lr_factor
+        stats.lr_factor = step_size.lr_factor * (drift.LR_FACTOR if corrects_drift else 1.0)
         self._context.set_lr_factor(stats.lr_factor)

@@ -114,19 +114,18 @@ class StepSize:
         steps: int,
         machines: float,
         warm: float = 1.0,
-        is_collected: bool = False,
+        has_no_gain: bool = False,
     ) -> None:
         """Recompute `lr_factor` and `gain` after a round that sent a fraction `share` of values.
 
         The round covered `steps` local steps. `machines` is the effective number of workers, and
-        `warm` the result of `warmup_progress`. A round that `is_collected` went through collectors,
-        and gets no gain, which would overshoot after their second hop.
+        `warm` the result of `warmup_progress`. A round `has_no_gain` where that would overshoot:
+        after the second hop through collectors, or while drift is corrected.
         """
         if not self.power:
             return
         each, total = self._recent.norms()
-        if self.power < 1:
-            self._measure_opposition()
+        self._measure_opposition()
         self._recent.decay(MEMORY)
         if 0 < total < math.inf:
             self.ratio = (float(each.sum()) / total) ** 2
@@ -135,7 +134,7 @@ class StepSize:
 
         interval = min(RARE, max(PROMPT, steps / share))
         rarity = math.log(interval / PROMPT) / math.log(RARE / PROMPT)
-        self.gain = 1.0 if is_collected else scale ** (rarity * self.power)
+        self.gain = 1.0 if has_no_gain else scale ** (rarity * self.power)
         self.lr_factor = (scale / self.gain) ** warm
 
     def _measure_opposition(self) -> None:

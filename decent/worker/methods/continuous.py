@@ -38,7 +38,9 @@ class ContinuousMethod(Method):
             parts.settings.first_step,
         )
         parts.wait.exchanges = self
-        means.replica.drift.is_wanted = parts.schedule.correct_drift
+        wish = parts.schedule.correct_drift
+        means.replica.drift.is_wanted = wish is True
+        means.replica.drift.is_detected = wish == "auto" and parts.settings.detects_drift
         exchanges = Exchanges(parts.context, parts.mixer, parts.peers)
         super().__init__(parts, exchanges, means, lambda: CommonEncoding(replica=means.replica))
         self.identity["schedule"] = "continuous"

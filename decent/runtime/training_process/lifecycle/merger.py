@@ -55,7 +55,7 @@ class Merger:
             state.result.ended = "training"
             self._merged_on_exit = False
         state.world.readers.end()
-        state.rates.close()
+        state.release_optimizers()
         if not state.group.is_first:
             state.group.serve_rank_zero()
             state.result.set_merged(state.group.broadcast(), state.settings.apart)

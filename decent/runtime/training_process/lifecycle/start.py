@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from decent.files.worker_log import say
 from decent.learning import scaled_rates
@@ -36,6 +37,8 @@ def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[
     spec = communicator_spec(
         world, topology, method, layout, state.progress.planned, weight, state.lr_power, on_cpu
     )
+    if any(each.element_size() < 4 for each in state.learnable):  # it would round short steps away
+        spec = replace(spec, settings=replace(spec.settings, detects_drift=False))
     session = PeerSession(
         world,
         spec,

@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 
 from decent.learning import scaled_rates
 from decent.learning.result import ResultWriter
+from decent.learning.shared_moments import SharedMoments
 from decent.merge import Merge
 from decent.model.inventory import ParameterInventory
 from decent.model.modules import unfrozen
@@ -108,7 +109,12 @@ class WorkerState:
         uses_process_group = not settings.apart and settings.workers == 1 and world.ranks == 1
         self.session = Session(world, inventory.model, uses_process_group)
         self.progress.connect(self.session, is_shared=False)
-        if world.is_attached:
+        # Only rank 0 hears the sites, and a replay could not know when it did.
+        shares_moments = (
+            world.config.has_sites and world.ranks == 1 and not world.config.runtime.record
+        )
+        self.moments = SharedMoments(optimizers if shares_moments else [])
+        if world.is_attached and not world.config.has_sites:
             self.rates = scaled_rates.ScaledRates(optimizers, keeps_decay=True)
         else:
             scaled = optimizers if self.lr_power or world.config.has_sites else []
@@ -171,6 +177,18 @@ class WorkerState:
             self.result.add_fields(first_batch=self.first_batch.close())
             self.first_batch = None
 
+    def exchange_moments(self) -> None:
+        """Let a site share the second moments of its optimizers, after a step."""
+        statistics = self.session.site_statistics
+        if statistics is not None and self.is_training:
+            sent_bytes = self.session.status()["bytes_sent"] / max(1, self.settings.workers - 1)
+            self.moments.exchange(statistics, self.session.site_share, sent_bytes)
+
+    def release_optimizers(self) -> None:
+        """Let the optimizers make their own steps again."""
+        self.rates.close()
+        self.moments.close()
+
     def synchronise_group(self) -> None:
         """Pass rank 0's parameter changes, learning-rate factor and progress to the other ranks."""
         if self.group.is_first:
@@ -191,6 +209,6 @@ def _choose_lr_power(world: World, settings: WorkerSettings, optimizers: list[Op
     if settings.workers <= 1:
         return 0.0
     power = scaled_rates.joint_lr_scaling_power(settings.method.schedule, optimizers)
-    if world.is_attached and power == 1:  # `attached.step_size` has its own factor for Adam
-        return 0.0
+    if world.is_attached and power == 1 and not world.config.has_sites:
+        return 0.0  # `attached.step_size` has its own factor for Adam
     return power
