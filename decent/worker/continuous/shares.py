@@ -92,13 +92,21 @@ def update_weight_of(members: Sequence[WeightedWorker]) -> UpdateWeight:
 
 
 def relative_weight(progress: ProgressTracker, weighs_by_speed: bool) -> float:
-    """Return r^γ for a worker that knows only its neighbours, relative to the fastest of them."""
+    """Return the weight of a worker that knows only its neighbours, relative to the fastest.
+
+    With different data that is r^γ/s, so that its fewer steps do not lower its share again.
+    """
     part = progress.training.part
     is_divided = part is not None and not (part.is_whole and part.share)
     if not weighs_by_speed or is_divided or progress.training.site:
         return progress.batch_share
-    speed = update_weight_of([WeightedWorker(1.0, each) for each in progress.all_reports()]).speed
-    return float(speed ** (PRIVATE if progress.data_differ else SAME))
+    reports = progress.all_reports()
+    speed = update_weight_of([WeightedWorker(1.0, each) for each in reports]).speed
+    if not progress.data_differ:
+        return speed
+    shortest_s = min((each.step_s for each in reports if each.step_s), default=0.0)
+    pace = _relative_speed(shortest_s, reports[0].step_s)
+    return min(MOST_FACTOR, float(speed**PRIVATE) / pace)
 
 
 def _relative_speed(shortest_s: float, step_s: float) -> float:
