@@ -356,7 +356,8 @@ def prepare_resume(
     model. So do workers whose checkpoints are far older than the others'. Workers that train apart
     may always start from scratch. Writes nothing, and imports nothing that the folder names.
 
-    A run that can grow needs no `restarts` for that, and may go on with more or fewer `workers`.
+    Sites with private data need no `restarts` for that. Neither does a run that can grow, which may
+    also go on with more or fewer `workers`.
 
     With `told`, workers on other machines count with the checkpoints that they have listed in
     `out`. Their files cannot be compared, so the newest checkpoints that fit together are used.
@@ -403,7 +404,7 @@ def prepare_resume(
         )
     missing = [worker for worker in range(run.workers) if worker not in spans]
     missing = [worker for worker in missing if Endpoints(out).find(worker).gone != SLOW_START]
-    if missing and not (restarts or run.apart or config.can_grow):
+    if missing and not (restarts or run.apart or config.can_grow or config.has_sites):
         raise ConfigError(
             "; ".join([*damaged, f"--resume {out}: {_describe_missing_checkpoints(missing)}"]),
             remedy="add --restarts 1 to let them rejoin with a neighbour's model",

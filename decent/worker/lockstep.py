@@ -101,7 +101,8 @@ class Lockstep(StepWait):
         self._missing_s = {site: self._missing_s.get(site, now_s) for site in missing}
         for site, since_s in self._missing_s.items():
             is_gone = site in self._peers and self._peers[site].gone
-            if is_gone and not self._limits.may_return:
+            had_time = now_s >= since_s + self._context.limits.silent_s  # for a checkpoint
+            if is_gone and had_time and not self._limits.may_return:
                 self._context.fail(SiteMissing(f"worker {site} has ended{FORGETS}"))
             elif now_s >= since_s + self._limits.missing_s:
                 what = f"worker {site} has been missing for {self._limits.missing_s:g} s"

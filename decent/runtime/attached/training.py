@@ -171,7 +171,8 @@ class ScriptTraining:
         if site := self._site:
             steps, samples = self._loaders.size_of_first_pass()
             site.begin(planned or steps, samples)
-            chooser.skips_to = max(chooser.skips_to, site.lead_step)
+            of_model = 0 if self.gossip.resumed else site.step_at(site.tick)  # that a peer has sent
+            chooser.skips_to = max(chooser.skips_to, site.lead_step, of_model)
 
     # this worker's part
 

@@ -15,8 +15,8 @@ from decent.runtime.world import World
 from decent.worker.wire import messages as m
 
 MISSING = (
-    "{names} is missing, so all sites wait. Unless it returns within {time}, the run fails, and "
-    "can be resumed from here"
+    "{names} is missing, so all sites wait for it, for at most {time}. If it stays away, the run "
+    "fails, and can be resumed from here"
 )
 ENDED_BEFORE = (
     "another site has ended its training when this one had made {step} steps. Its further steps "
@@ -108,10 +108,12 @@ class Site:
     def lead_step(self) -> int:
         """The step at which this site is level with the others; 0 unless it is far behind."""
         lead = self._session.step_end.lead_tick
-        if lead <= self.tick:
-            return 0
+        return self.step_at(lead) if lead > self.tick else 0
+
+    def step_at(self, tick: int) -> int:
+        """Return how many steps this site makes up to `tick`."""
         first_step, first_tick = self._origin
-        return first_step + math.ceil((lead - first_tick) * self._length / self._ticks.longest)
+        return first_step + math.ceil((tick - first_tick) * self._length / self._ticks.longest)
 
     @property
     def is_past_end(self) -> bool:
