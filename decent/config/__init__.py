@@ -572,6 +572,12 @@ class Config(Strict, frozen=True):
         """Whether workers are independent: no exchange, no merge."""
         return _merge.are_workers_independent(self.make_merge(), self.make_schedule())
 
+    def with_private_data(self) -> Config:
+        """Return a copy in which each worker has data of its own."""
+        return msgspec.structs.replace(
+            self, work=msgspec.structs.replace(self.work, data="private")
+        )
+
     def without_exchanges(self) -> Config:
         """Return a copy in which workers do not communicate before the final merge."""
         exchange = self.exchange

@@ -177,6 +177,8 @@ class ScriptObserver:
     def _begin_training(self, stepping: Optimizer) -> None:
         """Start distributed training with all optimizers that the script currently uses."""
         world = here()
+        if self.has_privacy and world.config.work.data == "auto":
+            world = replace(world, config=world.config.with_private_data())
         is_first = self._thread is None
         is_new_run = is_first and world.span is None and not (world.rejoins or world.limits)
         self._start_s = time.perf_counter() - world.origin_s if is_new_run else None
