@@ -29,6 +29,7 @@ class Sites(LinkedRun):
         super().__init__(f"averaging={method}", "work.data=private", *words, **link)
         self.start = self.workers[0].slots.array[0].copy()
         self.widest_gap = 0
+        self.strides = [STRIDE] * len(lengths)
         self._lengths = lengths
         self._parts = np.array_split(np.arange(VALUES), len(lengths))
         for worker, length, size in zip(self.workers, lengths, samples or lengths, strict=True):
@@ -38,7 +39,7 @@ class Sites(LinkedRun):
     def _step(self, worker: Worker) -> None:
         tick = worker.run_progress.step
         if tick * self._lengths[worker.me] % TICKS < self._lengths[worker.me]:
-            worker.slots.array[0, self._parts[worker.me]] += STRIDE
+            worker.slots.array[0, self._parts[worker.me]] += self.strides[worker.me]
         slowest = min(self.workers[each].run_progress.step for each in self.cluster.alive)
         self.widest_gap = max(self.widest_gap, tick - slowest)
 
@@ -74,6 +75,14 @@ def test_a_sites_share_follows_its_samples_and_not_its_speed(
 def test_with_equal_steps_the_site_with_more_samples_counts_more(method: str) -> None:
     run = Sites(method, lengths=[TICKS, TICKS], samples=[300, 100]).run()
     assert run.shares == pytest.approx([0.75, 0.25], abs=0.05)
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_a_site_is_not_left_out_for_its_larger_steps(method: str) -> None:
+    run = Sites(method, lengths=[TICKS] * 3)
+    run.strides[2] *= 98
+    assert run.run().shares == pytest.approx([0.01, 0.01, 0.98], abs=0.01)
+    assert not any(each.left_out or each.suspect for each in run.stats)
 
 
 @pytest.mark.parametrize("method", ["all", "gossip"])

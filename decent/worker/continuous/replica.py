@@ -95,7 +95,8 @@ class Replica:
         least_pieces = context.limits.least_pieces if is_for_dense_code else 0
         self.has_dense_pieces = is_for_dense_code
         self.common = CommonModel(self.slots, run, least_pieces)
-        self.screen = OutlierScreen(context.me, len(self.common.spans))
+        is_site = context.limits.sites is not None
+        self.screen = OutlierScreen(context.me, len(self.common.spans), is_site)
         self.held = HeldParts()
         self.aside: dict[int, ErrorFeedback] = {}
         """by piece, changes of this worker that are not in its parameters"""

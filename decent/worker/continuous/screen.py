@@ -63,7 +63,8 @@ class OutlierScreen:
     `pieces` is the number of pieces in the model.
     """
 
-    def __init__(self, me: int, pieces: int) -> None:
+    def __init__(self, me: int, pieces: int, is_site: bool = False) -> None:
+        self._is_site = is_site
         self.report = Report(me, step=0, change=0.0, degree=Degree.SLIGHT)
         self.holds = False
         self.scale = 1.0  # makes up for a lowered learning rate
@@ -160,7 +161,7 @@ class OutlierScreen:
         own = replace(self.report, step=step)
         others = [_report_at(step, status) for status in statuses]
         reports = [*map(_backdate_held_report, [replace(own, usual=self.recent), *others])]
-        verdict = find_excluded_from_mean(reports)
+        verdict = find_excluded_from_mean(reports, self._is_site)
         # In the first rounds, one worker may have measured only pieces that hardly change.
         is_early = any(each.step <= LAG for each in reports)
         self.suspect = () if is_early else verdict.suspect

@@ -585,7 +585,7 @@ class Sender:
             replica.drift.on_round(delay, replica.step_size.opposition)
         else:
             replica.drift.stop()
-        replica.screen.scale = replica.drift.update_scale / math.sqrt(self._progress.pace)
+        replica.screen.scale = replica.drift.update_scale
         stats.drift_rounds += replica.drift.is_corrected
 
     # rounds

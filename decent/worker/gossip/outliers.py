@@ -69,13 +69,14 @@ class StepScreen:
         self._before += self._sample - before
 
     def check(self) -> None:
-        """Judge the steps since the last call."""
+        """Judge the steps since the last call. Those of a site always count."""
+        if self._context.limits.sites:
+            return
         now = self._sample.astype(np.float64)
         distance = float(np.linalg.norm(now - self._before))
         if not 1e-9 * self._norm < distance < LARGEST:
             return
-        steps = (self._context.clock.steps - self._steps) * self._progress.pace
-        size = distance / max(1, steps) ** GROWTH
+        size = distance / max(1, self._context.clock.steps - self._steps) ** GROWTH
         self._before = now
         self._steps = self._context.clock.steps
         largest = max(size, self._refused)

@@ -504,10 +504,11 @@ class TreeAllReduce:
             sent = screening.largest_change_reports(reports) or UNSET
             self._send(self.parent, m.Ready, reports=sent, slow=slow or UNSET, **terms)
             return
+        of_sites = self.context.limits.sites is not None
         if self.round == 0:
-            verdict = screening.find_excluded_from_merge(reports)
+            verdict = screening.find_excluded_from_merge(reports, of_sites)
         else:
-            verdict = screening.find_excluded_from_mean(reports)
+            verdict = screening.find_excluded_from_mean(reports, of_sites)
         self._freeze_contribution(replace(verdict, slow=slow), **terms)
 
     @property

@@ -14,7 +14,8 @@ An outer step continues in the direction of the mean change. So there is none if
 written some of the values, or if an outage has made the change far larger than the next ones.
 
 This protects against mistakes, such as a wrong learning rate or damaged data. It is no defence
-against a worker that lies in its report.
+against a worker that lies in its report. The steps of *sites* count whatever their size: with
+different data they may differ that much, and nobody else has those data.
 
 Reports are needed because a tree adds contributions up on the way, so no worker sees them all.
 
@@ -47,12 +48,14 @@ def largest_change_reports(reports: Iterable[Report]) -> tuple[Report, ...]:
     return tuple(sorted(reports, key=lambda each: (-each.change, each.worker))[:MAX_REPORTS])
 
 
-def find_excluded_from_mean(reports: Sequence[Report]) -> Verdict:
+def find_excluded_from_mean(reports: Sequence[Report], of_sites: bool = False) -> Verdict:
     """Decide which workers a periodic mean excludes, as outliers or as outdated."""
     refused, suspect = _find_outliers(reports, strict_from=Degree.ABRUPT)
     witnesses = [each for each in reports if _reference_update_size(each) > 0]
     if len(witnesses) == 1 and any(each.step == 0 for each in reports):
         refused = _reports_of_abrupt_changes(witnesses)  # until another worker has made a step
+    if of_sites:
+        refused, suspect = [*filter(has_replaced_values, refused)], []
     accepted = [each for each in reports if each not in refused]
     if not accepted:
         return Verdict()
@@ -70,13 +73,15 @@ def find_excluded_from_mean(reports: Sequence[Report]) -> Verdict:
     )
 
 
-def find_excluded_from_merge(reports: Sequence[Report]) -> Verdict:
+def find_excluded_from_merge(reports: Sequence[Report], of_sites: bool = False) -> Verdict:
     """Decide which workers the final merge excludes, as outliers or as outdated.
 
     A slow worker reports changes from any time after the others' end, so their last ones are no
     yardstick.
     """
     refused, suspect = _find_outliers(reports, strict_from=Degree.SUSPENDED)
+    if of_sites:
+        refused, suspect = [], []
     accepted = [each for each in reports if each not in refused]
     if not accepted:
         return Verdict()
