@@ -146,7 +146,7 @@ class SharedMoments:
         scale = (common / own).clamp_(max=MAX_SCALE)
         if _is_matrix(moment):
             rows = len(moment)
-            columns = scale[:rows] @ moment.flatten(1) / rows + TINY
+            columns = (scale[:rows, None] * moment.flatten(1)).mean(0) + TINY
             scale = torch.outer(scale[:rows], common[rows:] / columns)
         return scale.clamp_(self._own_weight, MAX_SCALE).view(moment.shape)
 

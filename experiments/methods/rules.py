@@ -80,7 +80,7 @@ CHANGES: dict[str, tuple[Change, list[str]]] = {
         ["very slow private partner"],
     ),
     "drift: no correction": (patch.object(drift.DriftCorrection, "on_round"), [TWO_CLASSES]),
-    "drift: no look-ahead": (patch.object(replica, "LOOK_AHEAD", 0.0), [TWO_CLASSES]),
+    "drift: no look-ahead": (patch.object(drift, "LOOK_AHEAD", 0.0), [TWO_CLASSES]),
     "drift: no lost rounds": (patch.object(drift, "LOST_ROUNDS", 0), [TWO_CLASSES]),
     "drift: no shortening": (patch.object(drift, "LONGEST", 1e9), ["one class each, corrected"]),
 }
