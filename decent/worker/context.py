@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -178,6 +178,10 @@ class Stats(Checkpointed):
     mean_share: float = 0.0  # how much it has of the mean that is under way; 0 without one
     mean_left_s: float = 0.0  # until it has all
     missing_sites: int = 0  # for which this site waits now
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Take the stored counters, except those that no longer exist."""
+        super().restore({name: value for name, value in state.items() if name in vars(self)})
 
     def as_dict(self) -> dict[str, Any]:
         """Return the counters by name."""

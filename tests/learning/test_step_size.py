@@ -11,6 +11,7 @@ from torch import nn, optim
 from decent.learning.optimizer import Muon
 from decent.learning.scaled_rates import ScaledRates, joint_lr_scaling_power, lr_scaling_power
 from decent.schedule import Continuous, Everyone
+from decent.worker.continuous.drift import LR_FACTOR
 
 Make = Callable[[nn.Module, float], optim.Optimizer]
 SCALED: dict[str, Make] = {
@@ -111,3 +112,18 @@ def test_a_constant_rate_comes_back_to_its_own_value() -> None:
         optimizer.step()
         lengths.append(weight.item())
     assert lengths == pytest.approx([4.0] * 8 + [3.0, 2.0, 1.0])
+
+
+@pytest.mark.parametrize(("momentum", "limit"), [(None, 1.0), (0.9, 0.5)], ids=["Adam", "SGD"])
+def test_the_correction_of_drift_limits_a_raised_rate(momentum: float | None, limit: float) -> None:
+    parameters = [torch.nn.Parameter(torch.zeros(1))]
+    optimizer: torch.optim.Optimizer = torch.optim.Adam(parameters)
+    if momentum:
+        optimizer = torch.optim.SGD(parameters, momentum=momentum)
+    ScaledRates([optimizer]).set_factor(3 * LR_FACTOR)
+    used = []
+    optimizer.register_step_pre_hook(lambda *_: used.append(optimizer.param_groups[0]["lr"]))
+    for rate in (1.0, 0.1):
+        optimizer.param_groups[0]["lr"] = rate
+        optimizer.step()
+    assert used == pytest.approx([limit * LR_FACTOR, 0.3 * LR_FACTOR])

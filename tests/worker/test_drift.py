@@ -18,6 +18,7 @@ from decent.schedule import Continuous, stream
 from decent.testing import Cluster, Pace, kill, resume
 from decent.transport import configured
 from decent.worker import Worker
+from decent.worker.context import Stats
 from decent.worker.continuous import drift, step_size
 from decent.worker.handover import ModelCopyLag
 from decent.worker.slots import Array
@@ -180,6 +181,26 @@ def test_sites_that_oppose_each_other_begin_to_correct(power: float) -> None:
         means(worker).replica.step_size.power = power
     merged(c)
     assert min(rounds_aside(c)) > 10
+
+
+def test_opposition_near_the_end_begins_nothing() -> None:
+    def oppose_late(worker: Worker) -> None:
+        worker.run_progress.training = Training(STEPS, data=2 + worker.me)
+        steps = worker.context.clock.steps
+        worker.slots.array[0] += step_of(worker.me, steps)
+        if steps > STEPS / 2:
+            worker.slots.array[0] += 0.03 * AWAY[worker.me]
+
+    c = sites(oppose_late)
+    merged(c)
+    assert means(c.workers[0]).replica.step_size.opposition > drift.OPPOSED
+    assert rounds_aside(c) == [0] * WORKERS
+
+
+def test_the_counters_of_the_former_advice_are_left_out_of_a_checkpoint() -> None:
+    stats = Stats()
+    stats.restore({"drift_rounds": 3, "opposed_rounds": 7, "wants_drift_correction": True})
+    assert stats == Stats(drift_rounds=3)
 
 
 @pytest.mark.parametrize(

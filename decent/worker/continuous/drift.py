@@ -39,6 +39,9 @@ OPPOSITION_MEMORY = 0.9
 noise and oscillation, above all in real runs and at high learning rates."""
 OPPOSED, OPPOSED_ROUNDS = 1.7, 10
 """The correction begins after the opposition was above this for so many rounds in a row."""
+LATEST_BEGIN = 0.6
+"""It does not begin after this share of the planned steps: as the rate falls, even mildly different
+data oppose each other."""
 DELAY_TO_BEGIN, DELAY_TO_END = 2.5, 4.0
 """the maximum staleness of updates, in steps, for the correction to begin and to continue"""
 
