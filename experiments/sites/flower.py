@@ -32,14 +32,14 @@ LABS = 3
 TUNING_SPLITS = (4, 5)
 CHOICES = {
     "rounds": (8, 32, 128),
-    "site rate": (0.125, 0.25, 0.5, 1, 2, 4, 8),
+    "site rate": (0.25, 0.5, 1, 2, 4, 8, 16, 32),
     "server rate": (0.001, 0.003, 0.01, 0.03, 0.1),
     "momentum": (0.0, 0.5, 0.9),
 }
 """The site rate is a factor of the script's."""
 STARTS = {
     "FedAvg": {"site rate": 2, "rounds": 128},
-    "FedAdam": {"server rate": 0.01, "site rate": 1, "momentum": 0.9, "rounds": 128},
+    "FedAdam": {"server rate": 0.01, "site rate": 4, "momentum": 0.5, "rounds": 128},
 }
 
 
