@@ -37,11 +37,11 @@ from decent.worker.slots import Array
 OPPOSITION_MEMORY = 0.9
 """The weight of an update in u_j after one more round. Sums of only two or three rounds are mostly
 noise and oscillation, above all in real runs and at high learning rates."""
-OPPOSED, OPPOSED_ROUNDS = 1.7, 10
-"""The correction begins after the opposition was above this for so many rounds in a row."""
-LATEST_BEGIN = 0.6
-"""It does not begin after this share of the planned steps: as the rate falls, even mildly different
-data oppose each other."""
+OPPOSED, OPPOSED_ROUNDS = 1.4, 10
+"""The correction begins after the opposition was above this for so many rounds in a row. The share
+of the planned steps that is done is added, because in time even similar data oppose each other."""
+LATEST_BEGIN = 0.4
+"""the share of the planned steps after which it does not begin; without a plan, this is added"""
 DELAY_TO_BEGIN, DELAY_TO_END = 2.5, 4.0
 """the maximum staleness of updates, in steps, for the correction to begin and to continue"""
 
@@ -90,10 +90,14 @@ class DriftCorrection:
         """The factor that scales updates up, to compensate for the reduced learning rate."""
         return 1 / LR_FACTOR if self.has_short_steps else 1.0
 
-    def on_round(self, delay: float, opposition: float) -> None:
-        """Decide whether the next round corrects drift. Updates are `delay` steps stale."""
+    def on_round(self, delay: float, opposition: float, done: float) -> None:
+        """Decide whether the next round corrects drift. Updates are `delay` steps stale.
+
+        `done` is the share of the planned steps that were made.
+        """
         self._watched_rounds += 1
-        self._opposed_rounds = self._opposed_rounds + 1 if opposition > OPPOSED else 0
+        is_opposed = opposition > OPPOSED + done and done <= LATEST_BEGIN
+        self._opposed_rounds = self._opposed_rounds + 1 if is_opposed else 0
         self.is_wanted |= self.is_detected and self._opposed_rounds >= OPPOSED_ROUNDS
         is_prompt = delay <= (DELAY_TO_END if self.is_corrected else DELAY_TO_BEGIN)
         if self.is_wanted and is_prompt and self._watched_rounds > FIRST_ROUNDS:

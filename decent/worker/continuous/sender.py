@@ -582,8 +582,9 @@ class Sender:
         replica.data_differ = self._progress.data_differ
         if replica.step_size.power and replica.data_differ and not self._has_script_written:
             delay = self._staleness() + bool(round.collectors) * self._planned_steps
-            is_late = 0 < drift.LATEST_BEGIN * self._progress.training.planned < self._progress.step
-            replica.drift.on_round(delay, 0.0 if is_late else replica.step_size.opposition)
+            planned = self._progress.training.planned
+            done = self._progress.step / planned if planned else drift.LATEST_BEGIN
+            replica.drift.on_round(delay, replica.step_size.opposition, done)
         else:
             replica.drift.stop()
         replica.screen.scale = replica.drift.update_scale
