@@ -127,6 +127,10 @@ def train(
         data = declared_fingerprint(config, worker.me)
         site = Site(lengths[worker.me], samples[worker.me], steps) if config.has_sites else None
         worker.run_progress.training = Training(steps, data=data, part=part, site=site)
+        optimizers = [learners[worker.me].optimizer]
+        rates = ScaledRates(optimizers, lambda worker=worker: worker.progress)
+        rates.pace = worker.run_progress.pace
+        worker.context.set_lr_factor = rates.set_factor
     statistics = []
     if config.work.data == "private":
         statistics += [_site_statistics(worker, len(workers)) for worker in workers]
@@ -251,9 +255,7 @@ def _workers(
     for me, learner in enumerate(learners):
         state = dynamics.initial(learner.vector)
         worker = Worker(me, topology, dynamics, config.make_schedule(), state, settings)
-        rates = ScaledRates([learner.optimizer], lambda worker=worker: worker.progress)
         worker.context.handover = OneStepLater()
-        worker.context.set_lr_factor = rates.set_factor
         workers.append(worker)
     return workers
 

@@ -82,6 +82,8 @@ class ScaledRates:
         keeps_decay: bool = False,
     ) -> None:
         self.factor = 1.0
+        self.pace = 1.0
+        """the share of the ticks in which a site makes a step (see `worker.lockstep`)"""
         self._limit = math.inf  # of a rate, as a multiple of the script's highest one
         self._power = min(map(lr_scaling_power, optimizers), default=0.0) or 1.0
         self._progress = progress
@@ -114,16 +116,20 @@ class ScaledRates:
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
         self._depth += 1
         for group in optimizer.param_groups:
-            if self.factor != 1 and not any(group is scaled for scaled, _ in self._rates):
-                changes = {"lr": self._scaled_learning_rate(group)}
-                if (
-                    self._keeps_decay
-                    and self.factor
-                    and has_decoupled_weight_decay(optimizer, group)
-                ):
-                    changes["weight_decay"] = group["weight_decay"] / self.factor
+            is_changed = any(group is changed for changed, _ in self._rates)
+            if not is_changed and (changes := self._changes(optimizer, group)):
                 self._rates.append((group, {name: group[name] for name in changes}))
                 group.update(changes)
+
+    def _changes(self, optimizer: Optimizer, group: dict[str, Any]) -> dict[str, Any]:
+        changes: dict[str, Any] = {}
+        if self.factor != 1:
+            changes["lr"] = self._scaled_learning_rate(group)
+            if self._keeps_decay and self.factor and has_decoupled_weight_decay(optimizer, group):
+                changes["weight_decay"] = group["weight_decay"] / self.factor
+        if self.pace < 1:
+            changes |= _shorter_momentum(optimizer, group | changes, 1 / self.pace)
+        return changes
 
     def _scaled_learning_rate(self, group: dict[str, Any]) -> float | Tensor:
         rate: float | Tensor = group["lr"]
@@ -145,6 +151,21 @@ class ScaledRates:
         while self._rates:
             group, values = self._rates.pop()
             group.update(values)
+
+
+def _shorter_momentum(optimizer: Optimizer, group: dict[str, Any], ticks: float) -> dict[str, Any]:
+    """Return the settings with which a momentum fades in one step as it would in so many `ticks`.
+
+    Otherwise a small site would go on pushing in a direction long after the others have turned.
+    """
+    is_adam = "Adam" in type(optimizer).__name__ and lr_scaling_power(optimizer) == 1
+    if is_adam and "betas" in group:
+        first, *others = group["betas"]
+        return {"betas": (first**ticks, *others)}
+    if isinstance(optimizer, torch.optim.SGD | torch.optim.RMSprop) and 0 < group["momentum"] < 1:
+        momentum = max(group["momentum"] ** ticks, 1e-6)  # with 0, torch would skip its buffer
+        return {"momentum": momentum, "lr": group["lr"] * (1 - momentum) / (1 - group["momentum"])}
+    return {}
 
 
 def has_decoupled_weight_decay(optimizer: Optimizer, group: dict[str, Any]) -> bool:

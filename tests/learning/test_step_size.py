@@ -127,3 +127,29 @@ def test_the_correction_of_drift_limits_a_raised_rate(momentum: float | None, li
         optimizer.param_groups[0]["lr"] = rate
         optimizer.step()
     assert used == pytest.approx([limit * LR_FACTOR, 0.3 * LR_FACTOR])
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda values: torch.optim.SGD(values, 0.1, momentum=0.9),
+        lambda values: torch.optim.AdamW(values, 0.1, betas=(0.9, 0.9999), weight_decay=0),
+    ],
+    ids=["SGD", "AdamW"],
+)
+def test_a_small_sites_momentum_turns_in_as_many_ticks_as_the_others(make) -> None:
+    def ticks_to_turn(pace: float) -> tuple[float, float]:
+        value = torch.zeros(1, requires_grad=True)
+        optimizer = make([value])
+        settings = dict(optimizer.param_groups[0])
+        ScaledRates([optimizer]).pace = pace
+        moves = []
+        for gradient in [1.0] * 200 + [-1.0] * 20:
+            before = value.item()
+            value.grad = torch.tensor([gradient])
+            optimizer.step()
+            moves.append(value.item() - before)
+        assert optimizer.param_groups[0] == settings
+        return sum(each < 0 for each in moves[200:]) / pace, moves[199]
+
+    assert ticks_to_turn(1 / 3) == pytest.approx(ticks_to_turn(1), rel=0.01)

@@ -100,6 +100,11 @@ class Site:
     def tick(self) -> int:
         return self._progress.own_steps + self._ticks.ahead
 
+    @property
+    def pace(self) -> float:
+        """The share of the ticks in which this site makes a step."""
+        return self._length / (self._ticks.longest or self._length)
+
     def _tick_after(self, step: int) -> int:
         first_step, first_tick = self._origin
         return first_tick + (step - first_step) * self._ticks.longest // self._length

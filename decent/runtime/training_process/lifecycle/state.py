@@ -163,6 +163,7 @@ class WorkerState:
                 samples = self.settings.samples
             site.begin(self.progress.planned or batches, samples)
         self.end_first_batch()
+        self.rates.pace = site.pace
         site.step(thorough)
         self.progress.poll_end_of_run()
         if site.is_past_end and not self.progress.is_over:
