@@ -27,7 +27,7 @@ from decent.worker.continuous.outbox import Outbox
 from decent.worker.continuous.replica import Replica
 from decent.worker.continuous.screen import ROUNDING, OutlierDecision
 from decent.worker.continuous.shares import UpdateWeight, WeightedWorker, update_weight_of
-from decent.worker.continuous.step_size import warmup_progress
+from decent.worker.continuous.step_size import OPPOSED_SITES, warmup_progress
 from decent.worker.deferred import Action
 from decent.worker.means.screening import BEHIND, LAG
 from decent.worker.progress import ProgressTracker
@@ -561,9 +561,13 @@ class Sender:
 
     # data that differ
 
+    @property
+    def _waits_for_all(self) -> bool:
+        return len(self._wait.awaited) >= len(self._replica.live_peers) > 0
+
     def _staleness(self) -> float:
         """Estimate the staleness of an update, in steps of the fastest worker."""
-        if len(self._wait.awaited) >= len(self._replica.live_peers) > 0:
+        if self._waits_for_all:
             return 0.0
         way_s = max(
             (other.round_trip_s / 2 for other in self._replica.live_peers), default=math.inf
@@ -584,7 +588,8 @@ class Sender:
             delay = self._staleness() + bool(round.collectors) * self._planned_steps
             planned = self._progress.training.planned
             done = self._progress.step / planned if planned else drift.LATEST_BEGIN
-            replica.drift.on_round(delay, replica.step_size.opposition, done)
+            gains_little = replica.step_size.power == 1 and self._waits_for_all  # with Adam
+            replica.drift.on_round(delay, 0 if gains_little else replica.step_size.opposition, done)
         else:
             replica.drift.stop()
         replica.screen.scale = replica.drift.update_scale
@@ -696,6 +701,8 @@ class Sender:
         machines = min(workers, part.machines)
         if training.part is not None and step_size.power < 1:  # as on all the data, with SGD
             machines = 1.0
+        elif training.site and step_size.power == 1 and self._waits_for_all:
+            machines *= OPPOSED_SITES
         warm = warmup_progress(self._progress.step, training.planned)
         has_no_gain = corrects_drift or bool(round.collectors)
         step_size.on_round(round.share, round.length, machines, warm, has_no_gain)

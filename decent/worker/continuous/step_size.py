@@ -33,6 +33,9 @@ MEMORY = 0.6
 EXPONENT = 0.8
 MOST_SCALE = 4.0
 """the exponent of R in f·g, and the largest f·g"""
+OPPOSED_SITES = 2.0
+"""R counts up to N times this, for sites with Adam whose steps wait for each other. Their moments
+include the gradients that cancel between them, so their steps are shorter than on pooled data"""
 PROMPT, RARE = 2.0, 400.0
 """local steps from one update of a value to the next, between which f gives way to g"""
 WARM_SHARE = 0.3
