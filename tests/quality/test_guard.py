@@ -9,7 +9,7 @@ import pytest
 
 from decent.learning.scaled_rates import ScaledRates
 from decent.model.devices import torch_threads
-from decent.worker.continuous import replica, sender, shares
+from decent.worker.continuous import drift, sender, shares
 from decent.worker.continuous.budget import SendBudget
 from decent.worker.lockstep import Lockstep
 from experiments.tools.reproduce.experiment import CheckResult, check_figures, find_experiment
@@ -45,8 +45,8 @@ FAULTS: dict[str, tuple[str, object, str, Any]] = {
         "broadcast_density",
         tenth_of(SendBudget.broadcast_density),
     ),
-    "sites do not wait": ("slow private partner", Lockstep, "_lags", lambda *_: False),
-    "nothing looks ahead": ("two classes each, corrected", replica, "LOOK_AHEAD", 0.0),
+    "sites do not wait": ("slow private partner", Lockstep, "on_step", lambda *_: None),
+    "nothing looks ahead": ("two classes each, corrected", drift, "LOOK_AHEAD", 0.0),
 }
 """a cell that finds each fault, and what the fault replaces"""
 

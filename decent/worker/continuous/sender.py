@@ -27,7 +27,12 @@ from decent.worker.continuous.outbox import Outbox
 from decent.worker.continuous.replica import Replica
 from decent.worker.continuous.screen import ROUNDING, OutlierDecision
 from decent.worker.continuous.shares import UpdateWeight, WeightedWorker, update_weight_of
-from decent.worker.continuous.step_size import OPPOSED_SITES, warmup_progress
+from decent.worker.continuous.step_size import (
+    OPPOSED_SITES,
+    RARE,
+    SGD_APART,
+    warmup_progress,
+)
 from decent.worker.deferred import Action
 from decent.worker.means.screening import BEHIND, LAG
 from decent.worker.progress import ProgressTracker
@@ -75,6 +80,11 @@ class SendRound:
     found: float = 0.0  # the squared norm of the changes from which it has sent
     left: float = 0.0  # the squared norm of what it has not sent
     norm: float = 0.0  # the squared norm of the common model
+
+    @property
+    def interval(self) -> float:
+        """The local steps from one update of a value to the next, in rounds like this one."""
+        return self.length / self.share
 
 
 @dataclass
@@ -588,8 +598,9 @@ class Sender:
             delay = self._staleness() + bool(round.collectors) * self._planned_steps
             planned = self._progress.training.planned
             done = self._progress.step / planned if planned else drift.LATEST_BEGIN
-            gains_little = replica.step_size.power == 1 and self._waits_for_all  # with Adam
-            replica.drift.on_round(delay, 0 if gains_little else replica.step_size.opposition, done)
+            is_adam = replica.step_size.power == 1
+            would_help = round.interval < RARE / 2 and not (is_adam and self._waits_for_all)
+            replica.drift.on_round(delay, replica.step_size.opposition if would_help else 0, done)
         else:
             replica.drift.stop()
         replica.screen.scale = replica.drift.update_scale
@@ -701,7 +712,9 @@ class Sender:
         machines = min(workers, part.machines)
         if training.part is not None and step_size.power < 1:  # as on all the data, with SGD
             machines = 1.0
-        elif training.site and step_size.power == 1 and self._waits_for_all:
+        elif training.site and step_size.power < 1:
+            machines = min(machines, max(1.0, SGD_APART / round.interval))
+        elif training.site and self._waits_for_all:
             machines *= OPPOSED_SITES
         warm = warmup_progress(self._progress.step, training.planned)
         has_no_gain = corrects_drift or bool(round.collectors)
