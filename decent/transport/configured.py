@@ -98,7 +98,7 @@ def limits(config: Config, values: int, itemsize: int, remote: bool) -> Limits:
     if exchange.bandwidth is not None:
         bandwidth = numbers.parse_rate("exchange.bandwidth", exchange.bandwidth)
     chunk = max(1, choose_chunk_kib(config, remote, values * itemsize) * 1024 // itemsize)
-    sites = SiteLimits(config.work.min_sites, config.work.missing_s, may_return=remote)
+    sites = SiteLimits(config.work.min_sites, config.work.missing_s)
     return Limits(
         chunk,
         bandwidth=bandwidth,

@@ -177,7 +177,6 @@ class Stats(Checkpointed):
     link_bits: float = 0.0  # per parameter and step, as continuous means have last measured
     mean_share: float = 0.0  # how much it has of the mean that is under way; 0 without one
     mean_left_s: float = 0.0  # until it has all
-    missing_sites: int = 0  # for which this site waits now
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Take the stored counters, except those that no longer exist."""

@@ -25,6 +25,8 @@ SHORT_S = 0.1
 """A tick waits for exchanges that take at most this time, or that of a step."""
 PATIENCE = 4
 """It gives them up after so many times that time."""
+UNMEASURED_BYTES_PER_S = 1e6
+"""is assumed of a new link, because short steps could all be over before it is measured"""
 TIMED_TICKS = 32
 FORGETS = (
     ", and without it the model would forget its data. Resume the run with all sites, or allow "
@@ -42,13 +44,14 @@ class Lockstep(StepWait):
         self, context: Context, peers: Peers, progress: ProgressTracker, limits: SiteLimits
     ) -> None:
         super().__init__(context, peers, progress)
+        self.missing_s: dict[int, float] = {}
+        """the sites for which all wait, each with the time since which it is missing"""
         self._limits = limits
         self._steps_s = deque(maxlen=TIMED_TICKS)
         self._is_open = False
         self._announced = 0  # the latest tick of which the peers were told
         self._told_in: dict[int, int] = {}  # the epoch of each peer's latest message
         self._mixes_until_s = math.inf
-        self._missing_s: dict[int, float] = {}  # since when each site is missing
 
     @property
     def share(self) -> float:
@@ -57,6 +60,10 @@ class Lockstep(StepWait):
     @property
     def is_open(self) -> bool:
         return self._is_open
+
+    def transfer_s(self, peer: int, nbytes: float) -> float:
+        measured_s = super().transfer_s(peer, nbytes)
+        return nbytes / UNMEASURED_BYTES_PER_S if measured_s == math.inf else measured_s
 
     # where the other sites are
 
@@ -96,10 +103,11 @@ class Lockstep(StepWait):
         present = 1 + len(others) - len(missing)
         return [] if 0 < self._limits.least <= present else missing
 
-    def _fail_if_missing_too_long(self, missing: list[int]) -> None:
+    def _watch_missing_sites(self, missing: list[int]) -> None:
+        """Fail if one of the `missing` sites has stayed away too long."""
         now_s = self._context.now_s
-        self._missing_s = {site: self._missing_s.get(site, now_s) for site in missing}
-        for site, since_s in self._missing_s.items():
+        self.missing_s = {site: self.missing_s.get(site, now_s) for site in missing}
+        for site, since_s in self.missing_s.items():
             is_gone = site in self._peers and self._peers[site].gone
             had_time = now_s >= since_s + self._context.limits.silent_s  # for a checkpoint
             if is_gone and had_time and not self._limits.may_return:
@@ -130,15 +138,13 @@ class Lockstep(StepWait):
         is_mixing = self._is_open and now_s < self._mixes_until_s
         if not is_mixing and self._announced != self._progress.step:
             self.tell()
+        is_over = self._progress.finish or self._progress.ended
+        self._watch_missing_sites([] if is_over else self._missing_sites())
         if not self._is_open:
             return
-        if self._progress.finish or self._progress.ended:
+        if is_over:
             self._close()
-            return
-        missing = self._missing_sites()
-        self._context.stats.missing_sites = len(missing)
-        self._fail_if_missing_too_long(missing)
-        if missing or any(map(self._lags, self._peers)):
+        elif self.missing_s or any(map(self._lags, self._peers)):
             if self._announced == self._progress.step:  # the time counts once all are there
                 self._mixes_until_s = now_s + self.limit_s
         elif self._has_mixed():

@@ -37,6 +37,7 @@ from decent.worker import CheckpointSpan, Driver, Packet, TreeAllReduce, Worker
 from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.gossip.blocks import Tensors
 from decent.worker.gossip.choice import advise_gossip
+from decent.worker.lockstep import Lockstep
 from decent.worker.slots import copy_in_slices
 
 LINGER_S = 10.0
@@ -195,7 +196,8 @@ class Communicator:
         self._flush()
         self.shared.wait_us = 1e6 * self.worker.wait.limit_s
         self.shared.mixed_workers = self.worker.mixing.workers
-        if self.spec.settings.limits.sites:
+        if isinstance(self.worker.wait, Lockstep):
+            self.shared.missing_sites = len(self.worker.wait.missing_s)
             self.shared.lead_tick = self.worker.run_progress.lead_tick()
             self.shared.last_tick = self.worker.run_progress.last_tick()
         self.shared.mixed_step = self.worker.wait.mixed_step

@@ -92,6 +92,8 @@ class SharedState:
     """see `ProgressTracker.lead_tick`; written by the communicator"""
     last_tick = SharedInteger(16)
     """see `ProgressTracker.last_tick`; written by the communicator"""
+    missing_sites = SharedInteger(17)
+    """how many dead sites this one waits for; written by the communicator"""
 
     def __init__(
         self,
@@ -116,8 +118,8 @@ class SharedState:
             memory = mmap.mmap(-1, size)
         else:
             memory = shared_memory.map_descriptor(self.fd, size)
-        self.integers = np.frombuffer(memory, np.int64, 17)
-        self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=136)
+        self.integers = np.frombuffer(memory, np.int64, 18)
+        self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=144)
         self._lr_factor = np.frombuffer(memory, np.float64, 1, offset=1016)
         self._lead = np.frombuffer(memory, np.float64, 1, offset=1008)
         self.statistics_arrivals = np.frombuffer(memory, np.int64, 1, offset=992)

@@ -68,10 +68,8 @@ class Site:
         progress.send_progress(at_once=True, always=True)
         progress.ask_for_peers(wait_s=None)
         with Reminder(self._world.me, self._world.report) as reminder:
-            while awaited := [k for k, each in self._living().items() if not each.training.site]:
+            while (awaited := self._not_begun()) and not progress.is_over:
                 reminder.remind(f"waiting for the first step of {name_workers(awaited)}")
-                if progress.is_over:
-                    break
                 progress.wait_for_peers()
         reports = [each.progress for each in progress.neighbours.values() if each.progress]
         sites = [progress.site, *(each.training.site for each in reports if each.training.site)]
@@ -85,6 +83,14 @@ class Site:
             self._origin = progress.step, self.tick  # a peer's ticks are all that it knows
         progress.site = m.Site(self._length, samples, self._ticks.longest)
         progress.send_progress(at_once=True, always=True)
+
+    def _not_begun(self) -> list[int]:
+        unknown = [site for site, report in self._living().items() if not report.training.site]
+        return unknown + ([] if self._ticks.longest else self._missing_sites())
+
+    def _missing_sites(self) -> list[int]:
+        dead = [site for site, each in self._progress.neighbours.items() if each.dead]
+        return dead if self._session.step_end.missing_sites else []
 
     def _living(self) -> dict[int, m.Progress]:
         """Return the latest reports of the other sites that are neither dead nor finished."""
@@ -191,8 +197,7 @@ class Site:
 
     def _notice_missing_sites(self) -> None:
         """Take a checkpoint when a site is lost, so that the run can be resumed from here."""
-        dead = [site for site, each in self._progress.neighbours.items() if each.dead]
-        missing = dead if self._session.step_end.missing_sites else []
+        missing = self._missing_sites()
         if missing and not self._missing:
             self._checkpointer.take(self._progress.own_steps)
             limit = format_duration(self._world.config.work.missing_s)

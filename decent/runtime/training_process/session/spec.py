@@ -69,6 +69,8 @@ def communicator_spec(
     )
     wait = 0.0 if runtime.record or world.ranks > 1 else method.config.wait
     limits = replace(settings.limits, wait=wait, keeps_ratio=method.config.keeps_ratio)
+    if limits.sites and not world.here:  # all workers are this launcher's
+        limits = replace(limits, sites=replace(limits.sites, may_return=False))
     if world.is_attached and not (limits.sites or has_spare_cores(world, trains_on_cpu)):
         least = LEAST_EFFORT * torch.get_num_threads() if trains_on_cpu else SPARING
         limits = replace(limits, effort=SPARING, least_effort=least)

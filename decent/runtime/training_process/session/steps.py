@@ -93,7 +93,7 @@ class StepEnd:
     @property
     def missing_sites(self) -> int:
         """The number of dead sites for which this one waits."""
-        return int(self._shared.counters()["missing_sites"])
+        return self._shared.missing_sites
 
     def _step_with_peers(self, thorough: bool) -> None:
         """End a step, and give the model the result of its exchanges if that comes in time."""
