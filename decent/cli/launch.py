@@ -214,8 +214,13 @@ def launch(
         target, script = config_and_script(targets, module, ctx.meta[SCRIPT_ARGUMENTS])
         ours, others = ctx.meta[COMMAND_LINE]
         count = None if places == math.inf else int(places)
-        if wait_for is None and run.configuration_of(target, own, script).work.data == "private":
-            wait_for = count
+        if run.configuration_of(target, own, script).work.data == "private":
+            if count is None:
+                raise click.UsageError(
+                    "sites with private data train together from the start, so --invite needs "
+                    "their number"
+                )
+            wait_for = count if wait_for is None else wait_for
         invite = InviteOptions(count, rendezvous, wait_for or 0, maps_port, data)
         ctx.exit(launch_with_invitation(invite, target, own, script, [*ours, *others]))
     machines = parse_hosts(hosts) if hosts else []

@@ -106,7 +106,9 @@ class Lockstep(StepWait):
     def _watch_missing_sites(self, missing: list[int]) -> None:
         """Fail if one of the `missing` sites has stayed away too long."""
         now_s = self._context.now_s
-        self.missing_s = {site: self.missing_s.get(site, now_s) for site in missing}
+        has_begun = self._is_open or self._progress.training.site  # before, the launchers wait
+        earlier_s = self.missing_s if has_begun else {}
+        self.missing_s = {site: earlier_s.get(site, now_s) for site in missing}
         for site, since_s in self.missing_s.items():
             is_gone = site in self._peers and self._peers[site].gone
             had_time = now_s >= since_s + self._context.limits.silent_s  # for a checkpoint

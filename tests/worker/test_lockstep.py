@@ -114,6 +114,14 @@ def test_the_run_fails_if_a_site_stays_away(method: str, sites: int) -> None:
     assert max(run.ticks) <= run.ticks[1] + sites
 
 
+def test_the_time_for_a_missing_site_begins_with_the_first_step() -> None:
+    run = Sites("all", "work.missing_s=30", lengths=[TICKS] * 2, steps_s=[200, 200])
+    run.workers[0].run_progress.training = m.Training(TICKS)  # as while its launcher waits
+    run.cluster.at(10, lambda: run.cluster.kill(1))
+    assert run.cluster.run(150).alive == [0]
+    assert run.cluster.run(300).alive == []
+
+
 @pytest.mark.parametrize("method", ["all", "gossip"])
 @pytest.mark.parametrize("allowed", ["min_sites", "removed"])
 def test_the_user_can_allow_fewer_sites(method: str, allowed: str) -> None:

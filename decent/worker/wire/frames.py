@@ -22,7 +22,7 @@ import xxhash
 from decent.errors import PeerRefused, ProtocolError
 from decent.worker.wire import messages as m
 
-VERSION = 22
+VERSION = 23
 OTHER_VERSION = f"peer uses protocol version {{}}, this worker {VERSION}"
 HEADER_BYTES = 16_384
 """maximum size of a header; real ones have some hundred bytes"""
