@@ -27,8 +27,8 @@ class Peer:
     def say(self, kind: str, payload: bytes = b"", **fields: Any) -> None:
         message = msgpack.packb({"kind": kind, "src": 1, "dst": 0, "epoch": 1} | fields)
         check = xxhash.xxh3_64_intdigest(payload) if payload else None
-        seed = xxhash.xxh3_64_intdigest(f"22/{self.run}/{check}/None".encode())
-        before, after = (22, self.run), (check, None, xxhash.xxh3_64_intdigest(message, seed))
+        seed = xxhash.xxh3_64_intdigest(f"23/{self.run}/{check}/None".encode())
+        before, after = (23, self.run), (check, None, xxhash.xxh3_64_intdigest(message, seed))
         parts = [*map(msgpack.packb, before), message, *map(msgpack.packb, after)]
         self.socket.send_multipart([b"\x96" + b"".join(parts), *([payload] if payload else [])])
 

@@ -39,7 +39,6 @@ CELLS |= {
     "text, two layers": Cell("text, two layers", 0.009, 400, 4),
     "images, constant rate": replace(CELLS["images, constant rate"], seeds=8),
     "text, two layers, divided": Cell("text, two layers", 0.003, 300, 4, 4, is_divided=True),
-    "very slow private partner": replace(CELLS["slow private partner"], speeds=(1, 0.02)),
     "16 workers, high rate": Cell("images", 0.08, 150, 16, 16, decays=False, seeds=2),
 }
 
@@ -69,16 +68,8 @@ CHANGES: dict[str, tuple[Change, list[str]]] = {
         ["images, late", "images, divided and late"],
     ),
     "no collectors": (patch.object(replica, "LEAST_COLLECTORS", math.inf), ["12 workers"]),
-    "no weights by speed": (
-        with_limits(weighs_by_speed=False),
-        ["unequal speeds", "slow private partner"],
-    ),
-    "no root for private data": (patch.object(shares, "PRIVATE", 1.0), ["slow private partner"]),
+    "no weights by speed": (with_limits(weighs_by_speed=False), ["unequal speeds"]),
     "no rounding of speeds": (patch.object(shares, "EQUAL", 1.0), ["unequal speeds"]),
-    "no cap on slow updates": (
-        patch.object(shares, "MOST_FACTOR", 1e9),
-        ["very slow private partner"],
-    ),
     "drift: no correction": (patch.object(drift.DriftCorrection, "on_round"), [TWO_CLASSES]),
     "drift: no look-ahead": (patch.object(drift, "LOOK_AHEAD", 0.0), [TWO_CLASSES]),
     "drift: no lost rounds": (patch.object(drift, "LOST_ROUNDS", 0), [TWO_CLASSES]),
