@@ -159,7 +159,10 @@ class Site:
         A pass may have fewer steps than were expected, if the script leaves out some batches.
         """
         longest = self._ticks.longest
-        self._origin = step, round(self._tick_after(step) / longest) * longest
+        first_step, first_tick = self._origin
+        if step > first_step:
+            passes = max(1, round((self._tick_after(step) - first_tick) / longest))
+            self._origin = step, first_tick + passes * longest
         if has_trained:
             self._idle_until(self._tick_after(step))
 
