@@ -3,8 +3,8 @@
 Sites count *ticks*, which are the steps of the site with the most steps. A site with fewer spreads
 its own evenly over them, and is idle in the others. To the worker, every tick is a step.
 
-After each tick, a site waits until its peers have made the tick before. If an exchange is short, it
-also waits for their present tick and its exchanges, so that all begin the next from one model.
+After each tick, a site waits until its peers are at most a few ticks behind. If an exchange is
+short, it waits for their present tick and its exchanges, so that all begin the next from one model.
 
 Nobody goes on while a site is missing. If it stays away, the run fails.
 """
@@ -17,7 +17,7 @@ from collections import deque
 from decent.errors import SiteMissing
 from decent.worker.context import Context, SiteLimits
 from decent.worker.peers.peer import Peers
-from decent.worker.progress import ProgressTracker
+from decent.worker.progress import SLACK_TICKS, ProgressTracker
 from decent.worker.step_wait import StepWait
 from decent.worker.wire import messages as m
 
@@ -27,7 +27,7 @@ PATIENCE = 4
 """It gives them up after so many times that time."""
 UNMEASURED_BYTES_PER_S = 1e6
 """is assumed of a new link, because short steps could all be over before it is measured"""
-TIMED_TICKS = 32
+TIMED_TICKS, TIMED_WAITS = 32, 8
 FORGETS = (
     ", and without it the model would forget its data. Resume the run with all sites, or allow "
     "fewer with --set work.min_sites=N"
@@ -52,6 +52,8 @@ class Lockstep(StepWait):
         self._announced = 0  # the latest tick of which the peers were told
         self._told_in: dict[int, int] = {}  # the epoch of each peer's latest message
         self._mixes_until_s = math.inf
+        self._mixings_s = deque[float](maxlen=TIMED_WAITS)  # once all peers had made the tick
+        self._given_up_in = -1  # the attempt in which those took too long
 
     @property
     def share(self) -> float:
@@ -89,7 +91,7 @@ class Lockstep(StepWait):
         if self._peers.is_dead(peer) or (report is not None and report.ended):
             return False
         tick = max(self._told_tick(peer), report.step if report else 0)  # a message may be lost
-        return tick < self._progress.step - (peer not in self.awaited)
+        return tick < self._progress.step - (0 if peer in self.awaited else SLACK_TICKS)
 
     def _missing_sites(self) -> list[int]:
         """Return the dead sites that have not finished, unless the run may do without them."""
@@ -170,6 +172,8 @@ class Lockstep(StepWait):
         if self._announced != self._progress.step:
             self.tell()
         context.stats.waiting_s += max(0.0, context.now_s - self._since_s)
+        if self.awaited:
+            self._mixings_s.append(context.now_s - (self._mixes_until_s - self.limit_s))
         self._since_s = context.now_s
         self._is_open = False
         self.mixed_step = context.clock.steps
@@ -181,6 +185,11 @@ class Lockstep(StepWait):
         if self.exchanges is None or share == 0:
             return
         allowed_s = max(SHORT_S, self._step_s) if share is None else share * self._step_s
+        if len(self._mixings_s) == TIMED_WAITS and min(self._mixings_s) > allowed_s:
+            self._mixings_s.clear()
+            self._given_up_in = self._attempt
+        if self._given_up_in == self._attempt:
+            allowed_s = 0.0
         pause_s = self._context.handover.pause_s
         times_s = {k: each + pause_s for k, each in self.exchanges.exchange_times_s().items()}
         self.awaited = {k for k in self._connected(times_s) if times_s[k] <= allowed_s}

@@ -35,6 +35,8 @@ AS_MUCH = 0.9
 SLACK_S = 2.0
 SLACK_SHARE = 0.01
 """a worker may lag by this time, or by this share of its training's time, without skipping"""
+SLACK_TICKS = 3
+"""A site may be so far ahead of a peer, whose news of a tick may wait in the queue of its link."""
 
 
 class ProgressTracker:
@@ -203,13 +205,10 @@ class ProgressTracker:
         return 0.0 if self.training.reading is None else self.leader_progress()
 
     def lead_tick(self) -> int:
-        """Return the tick of the foremost site if that has gone on without this one, and else 0.
-
-        Sites that keep in step differ by at most two ticks for each edge between them.
-        """
+        """Return the tick of the foremost site if that has gone on without this one, and else 0."""
         ticks = [each.step for _, each in self.live_peer_reports()]
         lead = max(ticks, default=0)
-        return lead if lead > self.step + 2 * len(ticks) else 0
+        return lead if lead > self.step + (SLACK_TICKS + 1) * len(ticks) else 0
 
     def last_tick(self) -> float:
         """Return the earliest tick at which another site has ended; inf if none has."""

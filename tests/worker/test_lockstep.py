@@ -10,6 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decent.worker import Worker
+from decent.worker.lockstep import Lockstep
+from decent.worker.progress import SLACK_TICKS
 from decent.worker.wire import messages as m
 
 from .linked import VALUES, LinkedRun
@@ -37,6 +39,7 @@ class Sites(LinkedRun):
             worker.run_progress.training = m.Training(TICKS, data=1 + worker.me, site=site)
 
     def _step(self, worker: Worker) -> None:
+        self._stepped_s[worker.me] = self.cluster.now_s
         tick = worker.run_progress.step
         if tick * self._lengths[worker.me] % TICKS < self._lengths[worker.me]:
             worker.slots.array[0, self._parts[worker.me]] += self.strides[worker.me]
@@ -67,7 +70,7 @@ def test_a_sites_share_follows_its_samples_and_not_its_speed(
     lengths, steps_s = zip(*sites, strict=True)
     run = Sites(method, lengths=lengths, steps_s=steps_s, bits=bits).run()
     assert run.ticks == [TICKS] * len(sites)
-    assert run.widest_gap <= 1
+    assert run.widest_gap <= SLACK_TICKS
     assert run.shares == pytest.approx(np.divide(lengths, sum(lengths)), abs=0.05)
 
 
@@ -92,13 +95,22 @@ def test_a_tick_waits_only_for_short_exchanges(method: str, bits: float, waits: 
     assert (min(each.prompt_steps for each in run.stats) > 20) == waits
 
 
+def test_ticks_stop_waiting_for_exchanges_that_take_longer_than_expected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Lockstep, "transfer_s", lambda *_: 0.0)
+    run = Sites("gossip", lengths=[TICKS] * 2, bits=0.5).run()
+    assert max(run.waits_s[0][:8]) > 1
+    assert sum(run.waits_s[0][-15:]) < 2
+
+
 @pytest.mark.parametrize("method", METHODS)
 def test_the_others_wait_for_a_site_that_sleeps(method: str) -> None:
     run = Sites(method, lengths=[TICKS] * 3)
     run.cluster.at(10, lambda: run.cluster.pause(2))
     run.cluster.at(200, lambda: run.cluster.resume(2))
     run.run()
-    assert run.widest_gap <= 1
+    assert run.widest_gap <= SLACK_TICKS
     assert run.shares == pytest.approx([1 / 3] * 3, abs=0.05)
 
 
@@ -111,7 +123,7 @@ def test_the_run_fails_if_a_site_stays_away(method: str, sites: int) -> None:
     assert not run.cluster.alive
     causes = {cause.partition(",")[0] for cause in run.cluster.down.values()}
     assert causes == {"killed", "worker 1 has been missing for 30 s"}
-    assert max(run.ticks) <= run.ticks[1] + sites
+    assert max(run.ticks) <= run.ticks[1] + SLACK_TICKS * sites
 
 
 def test_the_time_for_a_missing_site_begins_with_the_first_step() -> None:
