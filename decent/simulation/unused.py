@@ -214,7 +214,7 @@ def _unused_by_schedule(config: Config) -> Iterator[str]:
     if in_one_bit:
         yield "exchange.max_open"
     weighs_by_speed = schedule.name == "continuous" or in_one_bit
-    if not weighs_by_speed:
+    if not (weighs_by_speed or config.has_sites):
         yield "work.data"
 
 
@@ -229,6 +229,8 @@ def _unused_by_dynamics(config: Config, topology: Topology) -> Iterator[str]:
 
 
 def _unused_by_task(config: Config) -> Iterator[str]:
+    if config.work.data == "same" or not (config.has_sites or config.script.is_set):
+        yield from ("work.min_sites", "work.missing_s")  # Opacus makes sites of any script
     if config.script.is_set:
         return
     yield from ("work.batches", "work.loss")

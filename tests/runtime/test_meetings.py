@@ -48,7 +48,7 @@ def test_a_test_waits_while_updates_flow_but_no_longer_than_training_took(
     session = SlowSession(flows_s, met_s)
     monkeypatch.setattr(meetings, "time", session)
     model = SimpleNamespace(learnable=[torch.nn.Parameter(torch.zeros(3))])
-    points = meetings.ModelSyncPoints(session, model, [], list)
+    points = meetings.ModelSyncPoints(session, model, [], list, lambda: 1)
     session.sleep(60)
     points.after_step(1)
     if after_pass:
@@ -79,7 +79,7 @@ def test_a_model_that_is_used_is_a_mean_if_much_is_unsent(
     session = LackingSession(math.inf, math.inf)
     monkeypatch.setattr(meetings, "time", session)
     model = SimpleNamespace(learnable=[torch.nn.Parameter(torch.zeros(3))])
-    points = meetings.ModelSyncPoints(session, model, [], list)
+    points = meetings.ModelSyncPoints(session, model, [], list, lambda: 1)
     session.sleep(60)
     points.after_step(1)
     points.sync_with_peers(saves, is_likely)

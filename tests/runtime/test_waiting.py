@@ -51,7 +51,7 @@ def take_turn(world: World) -> None:
 
 def meet(kind: type[ModelSyncPoints]) -> None:
     session = Mock(met_step=0, exchanged_bytes=0, limits=Limits())
-    points = kind(session, Mock(learnable=[torch.zeros(3)]), [], lambda: [0])
+    points = kind(session, Mock(learnable=[torch.zeros(3)]), [], lambda: [0], lambda: 7)
     points.after_step(7)
     points.sync_with_peers(saves=True, is_likely=True)
 

@@ -123,6 +123,8 @@ CHANGES = [
     Change("merge.density=0.9", "merge=ties"),
     Change("work.shared=true", f"{STRAGGLERS} work.shared=false"),
     Change("work.data=same", f"{STRAGGLERS} steps=20"),
+    Change("work.min_sites=1"),
+    Change("work.missing_s=5"),
     Change("work.batches=whole"),
     Change("work.until=2100-01-01T00:00:00"),
     Change("work.loss=sum"),
