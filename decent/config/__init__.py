@@ -513,12 +513,12 @@ class Config(Strict, frozen=True):
 
     @property
     def has_sites(self) -> bool:
-        """Whether the workers have private data, and so keep in step (see `worker.lockstep`)."""
+        """Whether this is a run with `--private`, whose workers wait for each other's steps."""
         return self.work.data == "private" and self.method.name == "network"
 
     @property
     def shares_progress(self) -> bool:
-        """Whether all workers finish together, because slow ones skip steps or are waited for."""
+        """Whether all workers end together: slow ones skip steps, or the others wait for them."""
         return self.shares_progress_with(self.averaging)
 
     def shares_progress_with(self, averaging: str | None) -> bool:

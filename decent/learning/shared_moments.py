@@ -152,7 +152,7 @@ class SharedMoments:
 
 
 def _moment_of(optimizer: Optimizer, parameter: Tensor) -> Tensor | None:
-    """Return the second moment of Adam, RMSprop, Adagrad or the like; None if there is none."""
+    """Return the optimizer's running mean or sum of squared gradients; None if it keeps none."""
     state = optimizer.state.get(parameter, {})
     moment = state.get("exp_avg_sq", state.get("square_avg", state.get("sum")))
     if type(moment) is not Tensor or not moment.is_floating_point() or not moment.numel():

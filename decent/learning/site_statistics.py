@@ -30,7 +30,7 @@ MAX_BYTES = 2 * memos.ROOM
 
 
 class Told(NamedTuple):
-    """What a site has told: a flat float32 tensor on the CPU, which readers must not change."""
+    """One site's latest statistics, as a flat tensor on the CPU. Readers must not change it."""
 
     values: Tensor
     weight: float

@@ -1,1 +1,1 @@
-"""What a launcher does only in a run of sites, whose data are private."""
+"""The launcher's checks of a run with `--private`: equal labels, and a batch at every site."""

@@ -33,7 +33,7 @@ DELIVERY_S = 2.0
 
 
 class Site(msgspec.Struct):
-    """What a worker with private data publishes before its first step."""
+    """The digests of a site's labels and tokens, which the launchers compare."""
 
     run: str
     digests: dict[str, dict[int, str]] = {}
