@@ -8,7 +8,6 @@ workdir: .
 resources:
   accelerators: L4:{{gpus}}              # see `sky gpus list`. Delete it for CPUs
   use_spot: false                 # true is cheaper
-  ports: 29400                    # where workers meet, and others at which they listen
 secrets:
   DECENT_TOKEN: null
 file_mounts:

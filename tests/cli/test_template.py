@@ -37,6 +37,12 @@ def test_all_placeholders_are_replaced(cluster: str) -> None:
     assert shlex.join(WORDS) in text or str(WORDS).strip("[]").replace("'", '"') in text
 
 
+@pytest.mark.parametrize("cluster", ["compose", "kubernetes", "skypilot"])
+def test_no_port_is_opened_to_the_outside(cluster: str) -> None:
+    documents = str([*yaml.safe_load_all(template(cluster))])
+    assert not re.search("'ports'|network_mode|hostPort|hostNetwork|NodePort|LoadBal", documents)
+
+
 def test_a_pod_for_each_worker() -> None:
     service, job = yaml.safe_load_all(template("kubernetes"))
     assert job["spec"]["completions"] == job["spec"]["parallelism"] == 3
