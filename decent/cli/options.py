@@ -250,7 +250,7 @@ class RunOptions:
     checkpoint_every: int | None = None
     min_workers: int | None = None
     gpus_per_worker: int | None = None
-    metrics_port: int | None = None
+    metrics_port: str | None = None
     announce: str | None = None
     machine: str | None = None
     duration: str | None = None
@@ -361,9 +361,8 @@ processes = option_group(
     option_for_setting("runtime.gpus_per_worker", metavar="N"),
     click.option(
         "--metrics-port",
-        type=click.IntRange(1, 65_535),
-        metavar="PORT",
-        help="Serve Prometheus metrics for this machine's workers on this port.",
+        metavar="[HOST:]PORT",
+        help="Serve Prometheus metrics for this machine's workers.  [HOST: 127.0.0.1]",
     ),
 )
 """The options of all commands that start real processes."""

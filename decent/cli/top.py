@@ -23,7 +23,7 @@ def top(ctx: click.Context, run: str, as_json: bool) -> None:
     """Show the progress of a run, and its results when it ends.
 
     Give its run folder; or, from another machine, the address of a run that was started with
-    --metrics-port.
+    --metrics-port 0.0.0.0:PORT.
 
     \b
       decent top runs/digits-20260101-120000
@@ -90,7 +90,7 @@ def _watch_address(address: str) -> None:
     if statuses is None:
         raise ConfigError(
             f"no run answers at {address}",
-            remedy="start the run with --metrics-port, and check that the port can be reached",
+            remedy="start the run with --metrics-port 0.0.0.0:PORT, and check its firewall",
         )
     with LiveView(make_console(stderr=True), address) as view:
         while statuses is not None:

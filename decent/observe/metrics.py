@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -16,6 +17,7 @@ from decent.errors import ConfigError
 from decent.files.records import Status
 from decent.observe import contribution
 from decent.observe.live import FAILED, STATES
+from decent.system.sockets import LOOPBACK
 
 RUNNING = "training"
 """the state in which a worker exchanges"""
@@ -100,15 +102,22 @@ TIMEOUT_S = 5.0
 
 
 @contextmanager
-def serve_metrics(port: int | None) -> Iterator[Callable[[Sequence[Status]], None]]:
-    """Serve the workers' metrics over HTTP in a `with` block, unless `port` is None.
+def serve_metrics(address: str | None) -> Iterator[Callable[[Sequence[Status]], None]]:
+    """Serve the workers' metrics over HTTP in a `with` block, unless `address` is None.
 
-    Yields the function that takes new statuses. Raises ConfigError if the port is in use.
+    It is HOST:PORT, or a PORT that only this machine can reach. Yields the function that takes new
+    statuses. Raises ConfigError if the address is invalid or in use.
     """
     collector = _Collector()
-    if port is None:
+    if address is None:
         yield collector.update
         return
+    found = re.fullmatch(r"(?:([\w.-]+):)?(\d{1,5})", address, re.ASCII)
+    remedy = (
+        "give a free port, such as 9464. For other machines, give an IPv4 address: 0.0.0.0:9464"
+    )
+    if found is None or not 0 < int(found[2]) < 1 << 16:
+        raise ConfigError(f"--metrics-port {address!r} is invalid", remedy=remedy)
     from prometheus_client import CollectorRegistry, MetricsHandler  # late: few runs need it
 
     class Handler(MetricsHandler):
@@ -124,10 +133,9 @@ def serve_metrics(port: int | None) -> Iterator[Callable[[Sequence[Status]], Non
 
     Handler.registry.register(collector)
     try:
-        server = ThreadingHTTPServer(("", port), Handler)
+        server = ThreadingHTTPServer((found[1] or LOOPBACK, int(found[2])), Handler)
     except OSError as error:
-        message = f"--metrics-port {port}: {error.strerror}"
-        raise ConfigError(message, remedy="give a free port") from None
+        raise ConfigError(f"--metrics-port {address}: {error.strerror}", remedy=remedy) from None
     threading.Thread(target=server.serve_forever, daemon=True).start()
     try:
         yield collector.update

@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 from urllib.request import urlopen
 
+import psutil
 import pytest
 from observe.outcomes import statuses
 
@@ -23,7 +24,7 @@ def port() -> int:
 
 
 def test_the_latest_metrics_of_each_worker_are_served(port: int) -> None:
-    with serve_metrics(port) as expose:
+    with serve_metrics(str(port)) as expose:
         expose(statuses(2, step=10))
         expose([*statuses(1, step=20), {"worker": 1, "state": "dead"}])
         with urlopen(f"http://127.0.0.1:{port}/metrics") as answer:
@@ -52,7 +53,7 @@ def test_what_an_alert_needs(port: int) -> None:
 
 def scrape(port: int, shown: list[Status]) -> dict[str, float]:
     """Return the value of each metric with its labels."""
-    with serve_metrics(port) as expose:
+    with serve_metrics(str(port)) as expose:
         expose(shown)
         with urlopen(f"http://127.0.0.1:{port}/metrics") as answer:
             text = answer.read().decode()
@@ -62,7 +63,7 @@ def scrape(port: int, shown: list[Status]) -> dict[str, float]:
 
 def test_top_shows_them_until_the_run_ends(port: int) -> None:
     address = f"127.0.0.1:{port}"
-    with serve_metrics(port) as expose:
+    with serve_metrics(str(port)) as expose:
         expose(statuses(2, step=10))
         assert fetch_statuses(address) == statuses(2, step=10)
     done = decent("top", address)
@@ -72,9 +73,9 @@ def test_top_shows_them_until_the_run_ends(port: int) -> None:
 
 def test_a_port_in_use_is_refused_before_the_run_starts(port: int, here: Path) -> None:
     taken = pytest.raises(ConfigError, match="already in use")
-    with serve_metrics(port), taken, serve_metrics(port):
+    with serve_metrics(str(port)), taken, serve_metrics(str(port)):
         pass
-    with serve_metrics(port):
+    with serve_metrics(str(port)):
         done = decent("launch", "digits", "-n", "2", "--metrics-port", port)
     assert done.exit_code == 2
     assert f"--metrics-port {port}: Address already in use" in done.stderr
@@ -86,6 +87,19 @@ def test_top_does_not_ask_a_proxy(port: int, monkeypatch: pytest.MonkeyPatch) ->
     for name in ("no_proxy", "NO_PROXY"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr("urllib.request._opener", None)
-    with serve_metrics(port) as expose:
+    with serve_metrics(str(port)) as expose:
         expose(statuses(1))
         assert fetch_statuses(f"127.0.0.1:{port}") == statuses(1)
+
+
+@pytest.mark.parametrize(("host", "bound"), [("", "127.0.0.1"), ("0.0.0.0:", "0.0.0.0")])
+def test_other_machines_reach_the_port_only_on_request(port: int, host: str, bound: str) -> None:
+    with serve_metrics(f"{host}{port}"):
+        listening = [each.laddr for each in psutil.Process().net_connections()]
+    assert [each.ip for each in listening if each.port == port] == [bound]
+
+
+@pytest.mark.parametrize("address", ["", "0", "65536", ":9464", "host", "host:", "[::]:9464", "٩"])
+def test_an_invalid_address_is_refused(address: str) -> None:
+    with pytest.raises(ConfigError, match="is invalid"), serve_metrics(address):
+        pass
