@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from decent.execution import Plan
     from decent.inputs.script import Script
     from decent.launcher.friends.data import OutgoingFiles
-    from decent.launcher.friends.entrance import ReachableRendezvous
     from decent.launcher.friends.invitation import InvitationCode, OfferedRun
     from decent.launcher.friends.invited import Participant
     from decent.launcher.friends.offering import OfferedRunBuilder
@@ -113,8 +112,7 @@ class InviteOptions:
     rendezvous: str | None = None
     """the address of a relay, if this machine is not where they meet"""
     wait_for: int = 0
-    maps_port: bool | None = None
-    """None if the user has not said whether the router is asked"""
+    maps_port: bool = False
     data: Sequence[Path] = ()
 
 
@@ -139,7 +137,6 @@ def launch_with_invitation(
         wait_for=invite.wait_for,
         is_open=invite.places is None,
         has_relay=bool(invite.rendezvous),
-        maps_port=invite.maps_port is not False and not invite.rendezvous,
     )
     least = own.min_workers or workers
     own = replace(own, workers=workers + (invite.places or 1), min_workers=least)
@@ -191,9 +188,10 @@ def _run_as_inviter(
     """Print the invitation, run this machine's workers, and return the exit code. `before` is the
     folder of the run that this one replaces."""
     from decent.cli import run
-    from decent.launcher.friends.entrance import local_hosts
+    from decent.launcher.friends.entrance import ReachableRendezvous, local_hosts
     from decent.launcher.friends.invitation import with_forward_slashes
     from decent.launcher.friends.invited import Participant
+    from decent.launcher.servers import parse_valid_addresses
     from decent.runtime.shared.processes import stop_signals_as_interrupts
     from decent.transport.local_network import LocalNetwork
 
@@ -204,10 +202,10 @@ def _run_as_inviter(
         is_private = plan.config.work.data == "private"
         _print_files(offer, offering.data, plan.config.script.arguments, is_private)
         _print_invitation(participant, is_private)
-        entrance.map_port_unless_nearby(invite.places or plan.config.places, _print_notice)
 
     with stop_signals_as_interrupts(), ExitStack() as stack:
-        entrance = _start_server(invite, plan, code, before or plan.out)
+        port = next((port for _, port in reversed(parse_valid_addresses(code.addresses))), None)
+        entrance = ReachableRendezvous.open(code.token, port, plan.config.runtime, invite.maps_port)
         stack.callback(entrance.close)
         participant = Participant(
             code,
@@ -221,27 +219,6 @@ def _run_as_inviter(
         )
         offering.on_complete = on_complete
         return run.execute_plan(plan, participant.launch, own, resume_command)
-
-
-def _start_server(
-    invite: InviteOptions, plan: Plan, code: InvitationCode, earlier: Path | None
-) -> ReachableRendezvous:
-    """Start this machine's rendezvous server, with port forwarding if it is wanted.
-
-    It is wanted if the user asks for it, or if the run in the `earlier` folder used it.
-    """
-    from decent.launcher.friends import folders
-    from decent.launcher.friends.entrance import ReachableRendezvous
-    from decent.launcher.servers import parse_valid_addresses
-
-    port = next((port for _, port in reversed(parse_valid_addresses(code.addresses))), None)
-    may_map = invite.maps_port is not False and not invite.rendezvous
-    before = folders.own_machine(earlier) if earlier else None
-    maps_now = may_map and bool(invite.maps_port or (before and before.forwards_port))
-    entrance = ReachableRendezvous.open(code.token, port, plan.config.runtime, maps_now)
-    if may_map and not maps_now and not sys.stderr.isatty():  # nobody would read how to ask for it
-        entrance.find_outer_address()
-    return entrance
 
 
 def _resume_if_unfinished(plan: Plan) -> Plan:

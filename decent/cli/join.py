@@ -84,7 +84,7 @@ def join(
     yes: bool,
     no_install: bool,
     workers: int | None,
-    maps_port: bool | None,
+    maps_port: bool,
     interface: str | None,
     **given: Any,
 ) -> None:
@@ -138,8 +138,6 @@ def join(
             (port for _, port in parse_valid_addresses(before.addresses[-1:] if before else [])),
             None,
         )
-        if maps_port is None:
-            maps_port = found.offer.maps_port and not _is_inviter_in_local_network(found)
         entrance = ReachableRendezvous.open(parsed.token, port, plan.config.runtime, maps_port)
         stack.callback(entrance.close)
         if entrance.mapping is not None:
@@ -190,18 +188,20 @@ def _ask_to_join_local_run(network: LocalNetwork, own: RunOptions, yes: bool) ->
     if not (yes or can_ask()):
         raise _no_terminal_error()
 
+    where = " or ".join(chosen.hosts)
+
     def show(number: str) -> None:
-        text = f"Waiting for the person at {chosen.machine} to let you in. Your number is {number}"
+        text = f"Waiting for the person at {where} to let you in. Your number is {number}"
         click.echo(text, err=True)
 
     for host in chosen.hosts:
         with suppress(OSError, OverflowError):
             answer = request_to_join(host, chosen.door, own.machine or socket.gethostname(), show)
             if not answer:
-                raise RuntimeFault(f"the person at {chosen.machine} has not let you in")
+                raise RuntimeFault(f"the person at {where} has not let you in")
             return InvitationCode.parse(answer)
     raise RuntimeFault(
-        f"{chosen.machine} has not answered. Try again, or ask for the line `decent join CODE`"
+        f"{where} has not answered. Try again, or ask for the line `decent join CODE`"
     )
 
 
@@ -218,10 +218,10 @@ def _choose_run(network: LocalNetwork) -> Announcement:
             why = f"no local network was found, or {NO_DISCOVERY} turns the search off"
         remedy = "ask for the line `decent join CODE`, which `decent launch --invite` prints"
         raise ConfigError(why, remedy=remedy)
-    click.echo("Runs in this network:\n", err=True)
+    click.echo("Runs in this network, by the addresses that their invitations show:\n", err=True)
     for number, machines in enumerate(runs.values(), 1):
-        where = ", ".join(f"{each.machine} ({' '.join(each.hosts)})" for each in machines)
-        click.echo(f"  {number}  {machines[0].title} on {where}", err=True)
+        where = ", ".join(f"{host}:{each.server}" for each in machines for host in each.hosts)
+        click.echo(f"  {number}  {where}", err=True)
     click.echo(err=True)
     number = 1
     if len(runs) > 1:
@@ -278,19 +278,6 @@ def _find_latest_run(
             raise RuntimeFault(
                 "this invitation leads to two different runs. Ask for a new one"
             ) from None
-
-
-def _is_inviter_in_local_network(found: FoundRun) -> bool:
-    """Return whether the machine that invites is in this one's network."""
-    from decent.system.sockets import is_in_local_network
-
-    inviters = [each for each in found.machines if 0 in each.workers]
-    addresses = {address for each in inviters for address in each.addresses}
-    for host, port in found.servers:
-        with suppress(ValueError):  # a name
-            if f"{host}:{port}" in addresses and is_in_local_network(host):
-                return True
-    return False
 
 
 def _find_run(

@@ -152,7 +152,7 @@ def launch(
     rendezvous: str | None,
     wait_for: int | None,
     data: tuple[Path, ...],
-    maps_port: bool | None,
+    maps_port: bool,
     dry_run: bool,
     **given: Any,
 ) -> None:
@@ -201,8 +201,8 @@ def launch(
         raise click.UsageError(
             "--rendezvous needs --invite or --hosts; `decent worker` also takes it"
         )
-    if (wait_for or data or maps_port is not None or given["machine"]) and not places:
-        raise click.UsageError("--wait, --send, --[no-]port-mapping and --name need --invite")
+    if (wait_for or data or maps_port or given["machine"]) and not places:
+        raise click.UsageError("--wait, --send, --port-mapping and --name need --invite")
     if maps_port and rendezvous:
         raise click.UsageError("--port-mapping is not used with --rendezvous: give only one")
     if (wait_for or 0) > (places or 0):

@@ -159,8 +159,7 @@ machine_name = option_for_setting("runtime.machine", "--name", "machine", metava
 port_mapping = click.option(
     "--port-mapping/--no-port-mapping",
     "maps_port",
-    default=None,
-    help="Whether the router is asked to forward a port, for machines in other networks.",
+    help="Ask your router to forward a port, for machines in other networks.  [no]",
 )
 trusted_code = click.option(
     "--trust",

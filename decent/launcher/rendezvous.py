@@ -183,7 +183,8 @@ class Rendezvous:
             raise wrong_token_error(self.address)
         if response.occupied_by:
             workers = " or ".join(map(str, self._workers))
-            place = make_printable(response.occupied_by.partition("#")[0])
+            location = self.mirror.servers.read_location(response.occupied_by)
+            place = make_printable(location.partition("#")[0]) or "another machine"
             raise ConfigError(
                 f"worker {workers} of {self.address} already runs at {place}",
                 remedy="give each machine other workers; if this is another run, name it: "

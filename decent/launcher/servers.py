@@ -14,7 +14,9 @@ message says its protocol. Of one with another protocol, the owner gets only the
 
 from __future__ import annotations
 
+import base64
 import hashlib
+import os
 import socket
 import threading
 import time
@@ -159,7 +161,8 @@ class RendezvousConnections:
         """whether to ask the first server as rarely as the others, unless there is news for it"""
         self._name = name
         self._token = token
-        self._location = location
+        sealed = seal_short(os.fsencode(location), name, token) if location else b""
+        self._location = base64.b64encode(sealed).decode()  # it names a machine and a folder
         self._on_message = on_message
         self._links: dict[Place, ServerConnection] = {}
         self._threads: dict[Place, threading.Thread] = {}
@@ -329,6 +332,14 @@ class RendezvousConnections:
         except OSError:  # an unknown host
             return None
         return link.client.ask(request)
+
+    def read_location(self, sealed: str) -> str:
+        """Decrypt the location of another machine, such as a response's `occupied_by`."""
+        with suppress(ValueError):
+            return os.fsdecode(
+                unseal_short(base64.b64decode(sealed), self._name, self._token) or b""
+            )
+        return ""
 
     def claim_workers(self, workers: Sequence[int]) -> bool:
         """Reserve worker numbers at all servers; return False if one of them is taken."""

@@ -2,9 +2,9 @@
 
 ```
 newcomer                                   door
-  DIGEST(own key) NAME          ──▶
+  DIGEST(own key)               ──▶
                                 ◀──  its key
-  own key                       ──▶
+  own key, its name encrypted   ──▶
             both show a number that follows from the two keys
                                 ◀──  the code, encrypted; or nothing
 ```
@@ -126,13 +126,14 @@ class PairingServer:
                 threading.Thread(target=self._serve, args=[connection, host], daemon=True).start()
 
     def _serve(self, connection: socket.socket, host: str) -> None:
-        with suppress(OSError, ValueError), connection:
+        with suppress(OSError, ValueError, InvalidToken), connection:
             keys = _KeyExchange()
-            promised, _, name = _receive_line(connection).partition(" ")
+            promised = _receive_line(connection)
             connection.sendall(f"{keys.public}\n".encode())
-            key = _receive_line(connection)
+            key, _, sealed = _receive_line(connection).partition(" ")
             if _hash_of_key(key) == promised:
                 number, cipher = keys.agree(key)
+                name = cipher.decrypt(sealed).decode()
                 newcomer = JoinRequest(make_printable(name)[:NAME_LENGTH], host, number)
                 self._asking[host] = newcomer
                 if self._wait_for_answer(connection, newcomer):
@@ -162,9 +163,10 @@ def request_to_join(host: str, port: int, name: str, show: Callable[[str], None]
     keys = _KeyExchange()
     with socket.create_connection((host, port), QUICK_S) as connection:
         try:
-            connection.sendall(f"{_hash_of_key(keys.public)} {make_printable(name)}\n".encode())
+            connection.sendall(f"{_hash_of_key(keys.public)}\n".encode())
             number, cipher = keys.agree(_receive_line(connection))
-            connection.sendall(f"{keys.public}\n".encode())
+            sealed = cipher.encrypt(make_printable(name)[:NAME_LENGTH].encode()).decode()
+            connection.sendall(f"{keys.public} {sealed}\n".encode())
             show(number)
             return cipher.decrypt(_receive_line(connection, PATIENCE_S + QUICK_S)).decode()
         except (ValueError, InvalidToken):

@@ -1,7 +1,7 @@
 """Announces a run in the local network, and finds those that others announce, by zeroconf.
 
-An announcement has the names of the run and of the machine, and two ports. It has nothing with
-which a machine could join.
+An announcement has a random id and two ports. It has no name, and nothing with which a machine
+could join.
 """
 
 from __future__ import annotations
@@ -33,8 +33,6 @@ class Announcement(msgspec.Struct, frozen=True):
 
     run: str
     """the run's public id"""
-    title: str
-    machine: str
     worker: int
     server: int
     door: int

@@ -7,15 +7,12 @@ again after the router has restarted. Some routers grant no lease: their port st
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from decent.transport.routers import ForwardingDeclined, NatPmpRouter, NoAnswer, Router, UpnpRouter
 
 LEASE_S = 300
 RENEW_S = 60.0
-Answer = TypeVar("Answer")
 
 
 class PortMapping:
@@ -52,19 +49,10 @@ def map_port(gateway: str, own: str, port: int) -> PortMapping:
     The public port has the same number, if possible. Raises Declined if the router refuses, and
     NoAnswer if it speaks neither protocol.
     """
-    return _ask_router(gateway, own, lambda router: PortMapping(router, port, port))
-
-
-def address_of_router(gateway: str, own: str) -> str:
-    """Return the public address of the router at `gateway`. Raises NoAnswer or Declined."""
-    return _ask_router(gateway, own, lambda router: router.outer_address())
-
-
-def _ask_router(gateway: str, own: str, ask: Callable[[Router], Answer]) -> Answer:
     problem: NoAnswer | ForwardingDeclined = NoAnswer()
     for router in (NatPmpRouter(gateway), UpnpRouter(gateway, own)):
         try:
-            return ask(router)
+            return PortMapping(router, port, port)
         except ForwardingDeclined as error:
             problem = error
         except NoAnswer:

@@ -189,8 +189,6 @@ class Relay:
         self, listener: socket.socket, token: str, behind: LocalAddress | None = None
     ) -> None:
         self.port: int = listener.getsockname()[1]
-        self.visitors: set[str] = set()
-        """the first addresses from which clients of the rendezvous server have come"""
         self._listeners: list[socket.socket] = []
         self._token = token
         self._behind = behind
@@ -238,8 +236,6 @@ class Relay:
                 if not for_rendezvous:
                     request, name = await self._authenticate(connection, host)
             if for_rendezvous:
-                if len(self.visitors) < ALL_CLIENTS:
-                    self.visitors.add(host)
                 with self._clients.count(host):
                     await self._forward_to_rendezvous(connection)
             elif request == "wait":

@@ -232,7 +232,6 @@ class RendezvousServer:
         behind = LocalAddress.parse(self._socket.getsockopt_string(zmq.LAST_ENDPOINT))
         self._relay = Relay(listener, token, behind)
         self.port = self._relay.port
-        self.visitors = self._relay.visitors
         self._thread = threading.Thread(target=self._serve, name="rendezvous server", daemon=True)
         self._thread.start()
 

@@ -46,9 +46,6 @@ class Router(Protocol):
     lease_s: int
     """the duration of the latest lease; 0 if the port is forwarded until it is removed"""
 
-    def outer_address(self) -> str:
-        """Return the router's public IP address, without forwarding a port."""
-
     def forward(self, port: int, outer_port: int, lease_s: int) -> tuple[str, int]:
         """Forward `outer_port` if possible, for `lease_s`. Return the outer address and port."""
 
@@ -65,12 +62,9 @@ class NatPmpRouter:
         self.lease_s = 0
         self._gateway = gateway
 
-    def outer_address(self) -> str:
-        [address] = self._ask(0, b"", "4s")
-        return socket.inet_ntoa(address)
-
     def forward(self, port: int, outer_port: int, lease_s: int) -> tuple[str, int]:
-        return self.outer_address(), self._request_mapping(port, outer_port, lease_s)
+        [address] = self._ask(0, b"", "4s")
+        return socket.inet_ntoa(address), self._request_mapping(port, outer_port, lease_s)
 
     def remove(self, port: int, outer_port: int) -> None:
         self._request_mapping(port, 0, 0)
@@ -108,10 +102,6 @@ class UpnpRouter:
         self.lease_s = 0
         self._gateway = gateway
         self._own = own
-
-    def outer_address(self) -> str:
-        with _upnp_errors():
-            return asyncio.run(self._find_connection())[1]
 
     def forward(self, port: int, outer_port: int, lease_s: int) -> tuple[str, int]:
         with _upnp_errors():

@@ -77,17 +77,16 @@ def test_an_invitation_warns_only_if_something_fails_that_the_user_wants(
 
     def ask(*addresses: str, port: int = 0) -> None:
         assert router is not None
+        assert wants_port
         raise router
 
     monkeypatch.setattr(entrance, "map_port", ask)
-    monkeypatch.setattr(entrance, "address_of_router", ask)
     monkeypatch.setattr(entrance, "discovery_is_allowed", lambda: router is not None)
     monkeypatch.setattr(entrance, "outer_address", lambda: HOME[1])
     monkeypatch.setattr(sockets, "all_addresses", lambda: [HOME])
     monkeypatch.setattr(sockets, "default_gateway", lambda: "192.168.1.1")
     monkeypatch.setattr(sockets, "is_hidden_in_wsl", lambda: in_wsl)
     with closing(ReachableRendezvous("secret", maps_port=wants_port)) as opened:
-        opened.find_outer_address()
         code = InvitationCode(tuple(opened.addresses), "run", "secret" * 9)
         participant: Any = SimpleNamespace(
             invitation_code=code,

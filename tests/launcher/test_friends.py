@@ -156,7 +156,9 @@ def test_three_in_one_home(three: Homes, tmp_path: Path) -> None:
     odd_name = "<img src=x onerror=alert(1)>"
     odd_words = "</table><script>document.title=1</script>\x1b[2J"
     stranger.start("join", "--yes", "--name", "laptop")
-    stranger.reads(r"train on desk[\s\S]*Your number")
+    address = first.reads(r"They have to reach (192.168.1.2:\d+)")
+    stranger.reads(rf"1  {address}[\s\S]*Your number")
+    assert not re.search("desk|train", stranger.screen)
     assert "nothing" in three.output("x", sys.executable, "-c", STRANGER, "192.168.1.2")
     second.start("join", "--yes", "--name", "laptop")
     number = second.reads(r"Your number is (\d{6})")
@@ -202,10 +204,10 @@ def test_three_homes_outlive_the_one_that_invited(three: Homes, tmp_path: Path) 
         three.map_ports(home, tmp_path)
     first, second, third = (Person(three, name, tmp_path) for name in "123")
     (first.folder / "train.py").write_text(SCRIPT)
-    invite = "launch", "--invite", "2", "train.py"
+    invite = "launch", "--invite", "2", "--port-mapping", "train.py"
     first.start(*invite)
     line = first.reads(LINE)
-    second.start("join", line, "--yes")
+    second.start("join", line, "--yes", "--port-mapping")
     second.trains_until(100)
     three.lose("1")
     third.start("join", line, "--yes")

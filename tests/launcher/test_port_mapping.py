@@ -13,6 +13,8 @@ import pytest
 
 from launcher.averaging import until
 from launcher.homes import Homes, router_address
+from launcher.people import Person
+from launcher.test_friends import LINE
 
 pytestmark = [
     pytest.mark.real,
@@ -36,19 +38,6 @@ from decent.transport.rendezvous_server import RendezvousClient, Request
 
 host, port = sys.argv[1].split(":")
 print(RendezvousClient(host, int(port), "secret").ask(Request("run", (), "")).refused)
-"""
-SERVE_LATER = """
-import sys, time
-from decent.launcher.friends import entrance
-
-entrance.NEARBY_S = 0.1
-served = entrance.ReachableRendezvous("secret")
-served.find_outer_address()
-print(served.addresses, flush=True)
-sys.stdin.readline()
-served.map_port_unless_nearby(1, print)
-served._waiting.join()
-served.close()
 """
 PROTOCOLS = {"UPnP": {"nat_pmp": False}, "NAT-PMP": {"upnp": False}}
 
@@ -101,23 +90,21 @@ def test_a_port_is_open_while_it_is_needed(three: Homes, tmp_path: Path, protoco
     until(lambda: not three.mapped_ports(1), "the lease has ended")
 
 
-@pytest.mark.long(unless=["False"])
-@pytest.mark.parametrize("friend_is_nearby", [True, False])
-def test_no_port_is_asked_for_if_the_friend_is_nearby(
-    three: Homes, tmp_path: Path, friend_is_nearby: bool
-) -> None:
-    three.map_ports(1, tmp_path)
-    three.add_computer(1, "1b", 3)
-    command = [sys.executable, "-c", SERVE_LATER]
-    process = three.start("1", command, tmp_path, subprocess.PIPE, DECENT_NO_DISCOVERY="")
-    log = tmp_path / "1.log"
-    until(lambda: f"{router_address(1)}:29400" in log.read_text(), "the line", process)
+@pytest.mark.long
+def test_no_router_is_asked_without_the_flag_on_that_machine(three: Homes, tmp_path: Path) -> None:
+    """The friend does not inherit the flag, nor does a command that continues the run."""
+    for home in (1, 2):
+        three.map_ports(home, tmp_path)
+    first, friend = Person(three, "1", tmp_path), Person(three, "2", tmp_path)
+    invite = "launch", "--invite", "1", "digits", "--set", "steps=1000000"
+    first.start(*invite, "--port-mapping")
+    friend.start("join", first.reads(LINE), "--yes")
+    friend.trains_until(1)
+    assert [three.mapped_ports(home) for home in (1, 2)] == [[29400], []]
+    first.presses_ctrl_c()
+    first.start(*invite)
+    first.reads(r"(?s)continues the run.*use --port-mapping")
     assert not three.mapped_ports(1)
-    if friend_is_nearby:
-        three.output("1b", sys.executable, "-c", ASK, "192.168.1.2:29400")
-    process.communicate(b"\n")
-    assert process.returncode == 0
-    assert ("Your router forwards" in log.read_text()) != friend_is_nearby
 
 
 @pytest.mark.long(unless=["silent-neither UPnP nor NAT-PMP", "hidden-behind another"])

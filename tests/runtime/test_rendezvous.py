@@ -209,6 +209,27 @@ def test_a_worker_cannot_run_on_two_machines(
             Rendezvous(second, [1], tmp_path / "fourth")
 
 
+def test_the_network_sees_no_machine_or_folder(
+    place: RendezvousAddress, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requests: list[Request] = []
+    ask = RendezvousClient.ask
+
+    def record(client: RendezvousClient, request: Request) -> Response | None:
+        requests.append(request)
+        return ask(client, request)
+
+    monkeypatch.setattr(RendezvousClient, "ask", record)
+    monkeypatch.setattr(socket, "gethostname", lambda: "annas-laptop")
+    monkeypatch.setattr(rendezvous, "ALIVE_S", 0.0)
+    taken = pytest.raises(ConfigError, match=r"runs at annas-laptop:.*tumour-scans")
+    with Rendezvous(place, [0], tmp_path / "tumour-scans", "secret"), taken:
+        Rendezvous(place, [0], tmp_path / "other", "secret")
+    assert requests
+    assert "annas-" not in str(requests)
+    assert "tumour-" not in str(requests)
+
+
 def test_a_silent_machine_can_be_replaced(
     place: RendezvousAddress, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

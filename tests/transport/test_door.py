@@ -42,6 +42,22 @@ def test_both_see_one_number_and_the_person_decides(door: PairingServer, answer:
     assert asking.result(10) == answer
 
 
+def test_the_name_is_not_sent_in_the_clear(
+    door: PairingServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sent: list[bytes] = []
+
+    def record(connection: socket.socket, data: bytes) -> None:
+        sent.append(data)
+        connection.send(data)
+
+    monkeypatch.setattr(socket.socket, "sendall", record)
+    ask(door, [], "annas-laptop")
+    assert [each.name for each in door.waiting] == ["annas-laptop"]
+    assert len(sent) == 3
+    assert b"annas" not in b"".join(sent)
+
+
 def test_without_an_answer_there_is_no_code(door: PairingServer) -> None:
     asking = ask(door, [])
     with pytest.raises(ConnectionError):  # an address asks once at a time

@@ -72,7 +72,7 @@ def test_the_connected_service_is_used(monkeypatch: pytest.MonkeyPatch, unconnec
     assert router_with(monkeypatch, first, second).forward(PORT, PORT, 300) == (OUTER, PORT)
     assert (first.ports, second.ports) == ({}, {PORT: (OWN, 300)})
     with pytest.raises(ForwardingDeclined, match="no public address"):
-        router_with(monkeypatch, first).outer_address()
+        router_with(monkeypatch, first).forward(PORT, PORT, 300)
 
 
 @pytest.mark.parametrize("conflict", [718, 729])

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import socket
-import threading
-from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from ipaddress import ip_address, ip_network
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 from decent.config import RuntimeTable
 from decent.errors import ConfigError
@@ -17,7 +14,7 @@ from decent.system import WINDOWS, sockets
 from decent.transport.configured import split_announced
 from decent.transport.local_network import NO_DISCOVERY, discovery_is_allowed
 from decent.transport.nat import PORT
-from decent.transport.port_mapping import PortMapping, address_of_router, map_port
+from decent.transport.port_mapping import PortMapping, map_port
 from decent.transport.rendezvous_server import RendezvousServer
 from decent.transport.routers import NO_ADDRESS, ForwardingDeclined, NoAnswer
 
@@ -25,8 +22,6 @@ PORTS = 100
 """how many ports are tried for the rendezvous server, from PORT on"""
 LEAVE_S = 3.0
 """how long the server waits for other machines to leave before it closes"""
-NEARBY_S = 20.0
-"""how long friends in the same network have to come, before the router is asked for others"""
 BRIDGES = "docker", "br-", "veth", "virbr", "lxc"
 """how the interfaces are called that only lead to containers on this machine"""
 VPNS = "tailscale", "wg", "tun", "utun", "tap", "zt", "zerotier", "wireguard"
@@ -34,7 +29,6 @@ TAILSCALE = ip_network("100.64.0.0/10")
 MOST = {"public": 2, "local": 3, "vpn": 2, "ipv6": 1}
 """the most addresses of each kind in an invitation, in the order in which they appear"""
 Kind = Literal["public", "local", "vpn", "ipv6"]
-Answer = TypeVar("Answer")
 FIREWALL = (
     "On Windows, the firewall blocks other machines until python.exe is allowed: agree if it asks, "
     'or choose "Allow an app through firewall" in Windows Security'
@@ -113,13 +107,10 @@ class ReachableRendezvous:
         self.mapping: PortMapping | None = None
         self._announced, self.outer_port = split_announced(announced)
         self._is_public = bool(announced) or any(each.kind == "public" for each in self.own)
-        self._router_address = ""  # in the internet
         self._is_behind_provider = False
         self._why_unmapped = "" if discovery_is_allowed() else f"{NO_DISCOVERY} is set"
-        self._closing = threading.Event()
-        self._waiting: threading.Thread | None = None
         self._is_port_wanted = maps_port
-        if maps_port:
+        if maps_port and not self._is_public and discovery_is_allowed():
             self._map_port()
 
     @classmethod
@@ -137,68 +128,25 @@ class ReachableRendezvous:
         return entrance
 
     def _map_port(self) -> None:
-        self.mapping = self._ask_router(partial(map_port, port=self.server.port))
-        self._router_address = self.mapping.outer[0] if self.mapping else ""
-
-    def _ask_router(self, ask: Callable[[str, str], Answer]) -> Answer | None:
-        """Return `ask(gateway, own address)`; None if the router need not or cannot be asked."""
-        if self._is_public or not discovery_is_allowed():
-            return None
         gateway = sockets.default_gateway()
         own = outer_address()
         if gateway is None or own is None:
             self._why_unmapped = "this machine has no router to the internet"
-            return None
+            return
         try:
-            return ask(gateway, own)
+            self.mapping = map_port(gateway, own, port=self.server.port)
         except NoAnswer:
             self._why_unmapped = f"your router ({gateway}) answers neither UPnP nor NAT-PMP"
         except ForwardingDeclined as error:
             self._why_unmapped = f"your router ({gateway}) declines to forward a port ({error})"
             self._is_behind_provider = str(error) == NO_ADDRESS
-        return None
-
-    def find_outer_address(self) -> None:
-        """Ask the router for its public address, without forwarding a port yet."""
-        self._router_address = self._ask_router(address_of_router) or ""
-
-    def map_port_unless_nearby(self, friends: int, tell: Callable[[str], None]) -> None:
-        """Ask the router to forward our port after a delay, unless all peers are in the LAN.
-
-        The delay is NEARBY_S, `friends` is the number of expected machines, and the callback `tell`
-        gets the result.
-        """
-
-        def wait_and_map() -> None:
-            own = {host for _, host in sockets.all_addresses()}
-            if self._closing.wait(NEARBY_S):
-                return
-            visitors = [host for host in self.server.visitors - own if ":" not in host]
-            if sum(map(sockets.is_in_local_network, visitors)) >= friends:
-                return
-            self._map_port()
-            tell(self.describe_mapping() or self._describe_limit())
-            if self.mapping is not None and self.mapping.outer[1] != self.server.port:
-                tell("the router chose another port; `decent invite` prints the updated invitation")
-
-        if self.may_map_later:
-            self._waiting = threading.Thread(target=wait_and_map, name="router", daemon=True)
-            self._waiting.start()
-
-    @property
-    def may_map_later(self) -> bool:
-        """True if the port is not forwarded yet, and forwarding would let remote machines join."""
-        return self.mapping is None and self._has_public_router
 
     @property
     def _has_public_router(self) -> bool:
-        return bool(self._router_address) and ip_address(self._router_address).is_global
+        return self.mapping is not None and ip_address(self.mapping.outer[0]).is_global
 
     def close(self) -> None:
-        self._closing.set()
         self.server.close(LEAVE_S)
-        if self._waiting is not None:
-            self._waiting.join()
         if self.mapping is not None:
             self.mapping.close()
 
@@ -209,8 +157,6 @@ class ReachableRendezvous:
         if self.mapping is not None:
             host, port = self.mapping.outer
             found.insert(0, f"{host}:{port}")
-        elif self.may_map_later:
-            found.insert(0, f"{self._router_address}:{self.server.port}")
         if self._announced:
             found.insert(0, f"{self._announced}:{self.server.port}")
         if self.outer_port:
@@ -224,7 +170,7 @@ class ReachableRendezvous:
         host, port = self.mapping.outer
         text = (
             f"Your router forwards {host}:{port} to this machine while it trains "
-            f"({self.mapping.protocol}; --no-port-mapping turns that off)."
+            f"({self.mapping.protocol})."
         )
         if self.mapping.is_permanent:
             text += " If decent is killed, remove that in the router's settings."
@@ -233,12 +179,7 @@ class ReachableRendezvous:
     def describe_who_can_join(self) -> str:
         """Return a message about the networks from which others can join; it may be empty."""
         sentences = [self.describe_mapping()]
-        if self.may_map_later:
-            sentences.append(
-                f"Unless they come from this network within {NEARBY_S:.0f} s, your router is asked "
-                "to forward the port (--no-port-mapping turns that off)."
-            )
-        elif not (self._is_public or self._has_public_router or self.describe_problem()):
+        if not (self._is_public or self._has_public_router or self.describe_problem()):
             sentences.append(self._describe_limit())
         if WINDOWS:
             sentences.append(f"{FIREWALL}.")
@@ -249,7 +190,7 @@ class ReachableRendezvous:
         if not self.own:
             return "This machine has no network, so only its other terminals can join."
         remedy = "for others, use --port-mapping"
-        if self._why_unmapped or self._router_address:
+        if self._why_unmapped:
             remedy = "others need a VPN or `decent relay`"
         return f"Only machines {self._who_can_join} can join; {remedy}."
 
@@ -261,7 +202,7 @@ class ReachableRendezvous:
         if not (self._is_port_wanted or sockets.is_hidden_in_wsl()):
             return ""
         why = self._why_unmapped
-        is_behind_provider = self._is_behind_provider or bool(self._router_address)
+        is_behind_provider = self._is_behind_provider or self.mapping is not None
         if sockets.is_hidden_in_wsl():
             why = HIDDEN_IN_WSL
         elif is_behind_provider:

@@ -135,8 +135,6 @@ class OfferedRun(msgspec.Struct, frozen=True):
     requirements: Requirements = Requirements()
     has_relay: bool = False
     """whether the machines meet at a relay"""
-    maps_port: bool = False
-    """whether machines ask their routers to forward a port"""
     arguments: dict[str, str] = {}
     """arguments of the script that name files, such as {"./sft.yaml": "sft.yaml"}"""
     import_path: list[str] = []

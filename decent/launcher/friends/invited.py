@@ -101,8 +101,7 @@ class Participant:
             own.mark_waiting(stored, may_start_over=self.invites)
             driver.remove_published_files(out, own.member.workers)
 
-            title = config.script.name or config.task.name.rpartition(":")[2]
-            reception = stack.enter_context(closing(JoinRequestHandler(self.network, title, out)))
+            reception = stack.enter_context(closing(JoinRequestHandler(self.network, out)))
             connection = _Connection(self, config, out, own, reception)
             stack.callback(connection.mirror.close, "free")
             if self.offering is not None:

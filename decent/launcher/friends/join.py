@@ -14,7 +14,7 @@ from decent.files.machines import MembershipRecord
 from decent.files.text_files import make_printable
 from decent.launcher.agreement import LaunchSettings
 from decent.launcher.friends import successors
-from decent.launcher.friends.entrance import FIREWALL, NEARBY_S, nat_advice
+from decent.launcher.friends.entrance import FIREWALL, nat_advice
 from decent.launcher.friends.invitation import InvitationCode, OfferedRun
 from decent.launcher.friends.nearby import announced_servers
 from decent.launcher.machine import succession
@@ -33,8 +33,6 @@ OFFER = "offer"
 """the name of the document with the source files"""
 SEARCH_S = 5.0
 """how long to look for a server, and then for a machine"""
-ROUTER_S = NEARBY_S + 10.0
-"""how long to search if the inviting machine may still have to set up port forwarding"""
 
 
 class NobodyThere(RuntimeFault):
@@ -110,12 +108,7 @@ class _RunSearch:
             known[message.sender.id] = terms
 
     def run(self, tell: Callable[[str], None]) -> FoundRun:
-        began_s = time.perf_counter()
-        are_public = {
-            _is_public_host(host) for host, _ in parse_valid_addresses(self._code.addresses)
-        }
-        is_behind_router = len(are_public) == 2 and not self._roster.others
-        end_s = began_s + (ROUTER_S if is_behind_router else SEARCH_S)
+        end_s = time.perf_counter() + SEARCH_S
         has_server = False
         while time.perf_counter() < end_s:
             with self._lock:
@@ -138,8 +131,6 @@ class _RunSearch:
             if starting is not None:
                 tell(f"waiting until the script has started at {starting.name}")
                 end_s = time.perf_counter() + SEARCH_S
-            elif not has_server and time.perf_counter() > began_s + SEARCH_S:
-                tell("no answer yet; waiting for the router of the person who has invited you")
             time.sleep(0.1)
         self._check_versions()
         self._check_not_ended()

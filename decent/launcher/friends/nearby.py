@@ -43,9 +43,8 @@ class JoinRequestHandler:
     The user answers in the terminal, or by `decent invite --accept` for the run folder `out`.
     """
 
-    def __init__(self, network: LocalNetwork, title: str, out: Path) -> None:
+    def __init__(self, network: LocalNetwork, out: Path) -> None:
         self._network = network
-        self._title = title
         self._out = out
         self._door = PairingServer(is_in_local_network) if network.is_open else None
         self._shown: dict[str, JoinRequest] = {}  # by number
@@ -61,8 +60,8 @@ class JoinRequestHandler:
         """Announce this machine, whose rendezvous server has this port."""
         if self._door is not None:
             proof = _sign_announcement(code, self._network.hosts, port)
-            where = own.name, own.workers[0], port, self._door.port
-            self._network.announce(Announcement(code.run, self._title, *where, proof))
+            where = own.workers[0], port, self._door.port
+            self._network.announce(Announcement(code.run, *where, proof))
 
     def poll(self, code: InvitationCode) -> None:
         """Show new requests to join, and send the invitation to machines that the user accepts."""
