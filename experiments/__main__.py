@@ -6,6 +6,8 @@ regular package would hide every user's own folder `experiments`.
 
 from __future__ import annotations
 
+import os
+
 import click
 
 from decent.cli.group import CommandGroup
@@ -17,6 +19,8 @@ from experiments.tools.testbed.command import testbed
 @click.group(cls=CommandGroup, context_settings={"help_option_names": ["-h", "--help"]})
 def main() -> None:
     """Measure decent, repeat its experiments, and emulate hosts and links."""
+    os.environ.setdefault("DECENT_SEED", "0")  # so that figures of scripts without one repeat
+    os.environ.setdefault("DECENT_SITE_SECRET", "of the experiments")
 
 
 for command in (bench, reproduce, testbed):

@@ -22,6 +22,8 @@ from decent.launcher.rendezvous import RendezvousAddress
 pytest_plugins = ["pytester", "suite.plugin", "suite.preloaded"]
 
 os.environ["DECENT_NO_DISCOVERY"] = "1"  # only tests in their own network namespaces turn it on
+os.environ["DECENT_SEED"] = "0"  # scripts without a seed would pass or fail by chance
+os.environ["DECENT_SITE_SECRET"] = "of the tests"
 more = os.environ.get("EXAMPLES")
 providers = sys.modules.get("hypothesis.internal.conjecture.providers")  # not in early versions
 if providers and not more:

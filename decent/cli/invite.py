@@ -224,7 +224,7 @@ def _run_as_inviter(
 def _resume_if_unfinished(plan: Plan) -> Plan:
     """Return the plan, set to resume if the same command has left an unfinished run."""
     from decent.launcher.friends import folders
-    from decent.launcher.resume import with_stored_graph
+    from decent.launcher.resume import with_stored_defaults
 
     unfinished = [] if plan.out else [*folders.unfinished_runs(plan.config)]
     out = plan.out or next((folder for folder, changes in unfinished if not changes), None)
@@ -244,7 +244,7 @@ def _resume_if_unfinished(plan: Plan) -> Plan:
             f"This continues the run in {out}. For a new run, give a new folder with -o.\n",
             err=True,
         )
-    config = plan.config if plan.out else with_stored_graph(out, plan.config)
+    config = plan.config if plan.out else with_stored_defaults(out, plan.config)
     return replace(plan, config=config, topology=config.make_topology(), out=out, resumes=True)
 
 

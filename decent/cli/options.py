@@ -84,7 +84,7 @@ def _worker_numbers(
 
 
 workers = option_for_setting("workers", "-n", "--workers", type=int, metavar="N")
-seed = option_for_setting("seed", metavar="N")
+seed = option_for_setting("seed", metavar="N", type=TYPES["Whole"])
 averaging = option_for_setting(
     "averaging", type=click.Choice(["all", "gossip", "local-sgd", "diloco", "once", "pairs"])
 )

@@ -140,6 +140,7 @@ def _with_size_of_run(
     named by a machine that joins or continues it.
     """
     from decent.cli import run
+    from decent.inputs.script import DRAWN_SEED
     from decent.launcher.friends import newcomer
     from decent.launcher.resume import read_configuration
 
@@ -153,6 +154,8 @@ def _with_size_of_run(
     elif found := stack.enter_context(newcomer.finding_run(meeting, token, config.runtime)):
         size = int(found.settings["workers"])
         is_growing = found.settings.get("averaging") == "gossip"
+        if config.seed == DRAWN_SEED:
+            own = replace(own, seed=found.settings.get("seed"))
     else:
         cards = run.with_default_workers(target, replace(own, workers=None), script).workers
         place = tuple(range(min(cards or 1, own.workers or cards or 1)))

@@ -45,7 +45,7 @@ from decent.files.writing import write_atomic
 from decent.inputs import finder, numbers, toml, validation
 from decent.inputs import script as _script
 from decent.inputs.numbers import Amount, Count, Fraction, Positive, Rate, Spread, Whole
-from decent.inputs.script import Script
+from decent.inputs.script import DRAWN_SEED, Script
 from decent.topology.healing import HEALING_FAMILIES
 
 MAX_WORKERS = 65_535
@@ -322,8 +322,8 @@ class SimulationTable(Strict, frozen=True):
 class Config(Strict, frozen=True):
     """A complete run; its fields are the keys of a configuration. `load` creates one."""
 
-    seed: Whole = 0
-    """Seed for all random numbers."""
+    seed: Annotated[int, Meta(ge=-1, le=numbers.LARGEST_COUNT)] = 0
+    """Seed for all random numbers. For a script the default is -1: each run draws its own."""
     workers: Annotated[int, Meta(ge=1, le=10_000_000)] | None = None
     """Number of workers. The default is the topology's size, or 8. A script without a topology gets
     one worker per GPU, or one without a GPU."""
@@ -362,6 +362,9 @@ class Config(Strict, frozen=True):
         if not (self.steps or self.script.is_set):
             message = "steps = 0 is only possible for a script"
             raise ConfigError(message, remedy="set steps = 1000", key="steps", value=0)
+        if self.seed == DRAWN_SEED and not self.script.is_set:
+            message = "seed = -1 is only possible for a script"
+            raise ConfigError(message, remedy="give a seed of 0 or more", key="seed", value=-1)
         if self.compressor and self.exchange.codec != "sign":
             message = f'there is a compressor, and also exchange.codec = "{self.exchange.codec}"'
             raise ConfigError(message, remedy="remove one of them")
@@ -766,7 +769,7 @@ def from_dict(data: dict[str, Any]) -> Config:
     """Build and validate a `Config` from nested dictionaries, such as parsed TOML."""
     tables = compat.upgrade_data("configuration", data)
     has_rounds = isinstance(tables.get("method"), dict) and "rounds" in tables["method"]
-    config = validation.convert(_script.with_steps_unknown(tables), Config)
+    config = validation.convert(_script.with_defaults_of_script(tables), Config)
     has_graph = "topology.name" not in config.defaulted or "arcs" in config.method.options
     if config.method.name == "sgp" and not (has_rounds or has_graph):  # it gets that of its paper
         method = msgspec.structs.replace(config.method, rounds="one_peer_exponential")

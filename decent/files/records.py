@@ -320,6 +320,7 @@ class Outcome(TypedDict, total=False):
     interrupted: bool
 
     # real processes
+    seed: int
     restarts: list[Fault]
     signal: int | None
     """the signal that has interrupted the run"""

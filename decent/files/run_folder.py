@@ -45,6 +45,8 @@ class RunFolder:
         """where the relays are, and their secret; only if the run has several machines"""
         self.invitation = path / "invitation.txt"
         """the code with which other machines join; keep it secret"""
+        self.secret = path / "secret.txt"
+        """with `--private`: seeds the script on this machine; keep it secret"""
         self.offer = path / "offer.json"
         """the source files, libraries and paths of data of an invited run"""
         self.machines = path / "machines.json"

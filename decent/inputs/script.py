@@ -9,6 +9,7 @@ A script brings its own model, data and optimizer, so some keys cannot be used w
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import sys
@@ -27,6 +28,8 @@ from decent.inputs import credentials, notebook
 
 IN_WORKER = "DECENT_RUN"
 """the environment variable that tells the program of a worker which run folder it belongs to"""
+DRAWN_SEED = -1
+"""the `seed` with which each run gets another (see `RunRecord.seed_for`)"""
 NOT_FOR_SCRIPTS = ("task", "optimizer", "batch_size", "method", "simulation")
 """keys that describe decent's own training loop"""
 KINDS = ("file", "module", "command")
@@ -171,8 +174,8 @@ def replace_argument_values(arguments: Sequence[str], values: Mapping[str, str])
     return changed
 
 
-def with_steps_unknown(tables: dict[str, Any]) -> dict[str, Any]:
-    """Default `steps` to 0 (unknown) in a configuration that runs a script.
+def with_defaults_of_script(tables: dict[str, Any]) -> dict[str, Any]:
+    """Default `steps` to 0 (unknown), and `seed` to a drawn one, if `tables` run a script.
 
     Raises ConfigError for keys that cannot be used with a script.
     """
@@ -183,7 +186,8 @@ def with_steps_unknown(tables: dict[str, Any]) -> dict[str, Any]:
             remedy = f"remove {key}, or pass the value to the script as an argument"
             message = f"{key} has no effect on a script"
             raise ConfigError(message, remedy=remedy, key=key, value=tables[key])
-    return {"steps": 0, **tables}
+    seed = os.environ.get("DECENT_SEED") or DRAWN_SEED
+    return {"steps": 0, "seed": int(seed) if str(seed).isdecimal() else seed, **tables}
 
 
 def without_unused_tables(tables: dict[str, Any]) -> dict[str, Any]:

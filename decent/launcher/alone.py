@@ -31,7 +31,7 @@ def train_alone(
     if not together["merged"]:
         return {}, [NO_METRIC]
     try:
-        config = _baseline_config(config, together["wall_s"])
+        config = _baseline_config(replace(config, seed=together["seed"]), together["wall_s"])
         here = _local_workers(together)
         outcome = launch(config, _make_baseline_folder(run), on_status=on_status, here=here)
     except (DecentError, OSError) as error:

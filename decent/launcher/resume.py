@@ -16,6 +16,7 @@ import json
 import os
 import re
 import secrets
+import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path, PureWindowsPath
@@ -34,7 +35,7 @@ from decent.files.machines import read_machines
 from decent.files.run_folder import RunFolder
 from decent.files.writing import folder_lock, read_json, write_atomic, write_json
 from decent.inputs import toml, trust
-from decent.inputs.script import NONE, Script
+from decent.inputs.script import DRAWN_SEED, NONE, Script
 from decent.launcher.machine.stored import best_cut, checkpoints_in_cut
 from decent.launcher.rendezvous import own_address
 from decent.launcher.stored_models import read_stored
@@ -150,6 +151,13 @@ class RunRecord(Strict, frozen=True):
     def group_size(self) -> int:
         """The number of workers that average their models; 1 if they train independently."""
         return 1 if self.apart else self.workers
+
+    def seed_for(self, config: Config) -> int:
+        """Return the user's seed, or else one from the id, which all machines have agreed on.
+
+        Stored runs need this formula to resume with their split.
+        """
+        return zlib.crc32(self.id.encode()) if config.seed == DRAWN_SEED else config.seed
 
     def with_chunk_size(self, config: Config) -> Config:
         """Return `config` with the chunk size of the run's checkpoints."""
@@ -524,16 +532,19 @@ def with_stored_method(out: Path, config: Config) -> Config:
     if not path.is_file():
         return config
     if read_json(path, dict[str, Any]).get(compat.KEY) == compat.FORMAT:
-        return with_stored_graph(out, config)
+        return with_stored_defaults(out, config)
     stored = read_configuration(out)
+    config = with_stored_defaults(out, config)
     names = {key.partition(".")[0] for key in config.defaulted if key in METHOD_KEYS}
     parts = {name: getattr(stored, name) for name in names}
     return msgspec.structs.replace(config, **parts, defaulted=stored.defaulted)
 
 
-def with_stored_graph(out: Path, config: Config) -> Config:
-    """Return `config` with the graph of the run in `out`, if both have their release's default."""
+def with_stored_defaults(out: Path, config: Config) -> Config:
+    """Return `config` with the seed and graph of the run in `out`, where it has defaults."""
     stored = read_configuration(out)
+    if config.seed == DRAWN_SEED:
+        config = msgspec.structs.replace(config, seed=stored.seed)
     if (
         "topology.name" in {*config.defaulted} & {*stored.defaulted}
         and config.averaging == stored.averaging

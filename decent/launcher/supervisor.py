@@ -28,6 +28,7 @@ from decent.launcher import secret_arguments
 from decent.launcher.capacity import check_capacity, startup_time_s, warn_of_shared_gpus
 from decent.launcher.resume import RunRecord, check_not_simulated
 from decent.launcher.sites.checks import check_sites, has_training_begun
+from decent.launcher.sites.secret import secret_of_site
 from decent.launcher.worker_process import ENDED, STARTING, UnseenPrograms, WorkerProcess
 from decent.merge import sets
 from decent.runtime.process import entry
@@ -123,8 +124,9 @@ def launch(
     interrupted = False
     origin_s = time.perf_counter()
     with folder_lock(out), stop_signals_as_interrupts() as signals:
+        secret = secret_of_site(config, out)
         origin_s -= run.prepare_folder(out, config, workers)
-        supervisor = Supervisor(config, out, run, origin_s, here)
+        supervisor = Supervisor(config, out, run, origin_s, here, secret)
         on_status = on_status or (lambda statuses: None)
         try:
             control = control or StartStopControl()
@@ -151,13 +153,21 @@ class Supervisor:
     """Starts, watches, restarts and ends the worker processes of this machine.
 
     They belong to `run` in the folder `out`, whose trace begins at `origin_s`. `here` lists the
-    workers of this machine; if it is empty, all of the run's are.
+    workers of this machine; if it is empty, all of the run's are. See `World` for the `secret`.
     """
 
     def __init__(
-        self, config: Config, out: Path, run: RunRecord, origin_s: float, here: Sequence[int] = ()
+        self,
+        config: Config,
+        out: Path,
+        run: RunRecord,
+        origin_s: float,
+        here: Sequence[int] = (),
+        secret: str = "",
     ) -> None:
-        self.config = msgspec.structs.replace(config, workers=run.workers)
+        seed = run.seed_for(config)
+        self.config = msgspec.structs.replace(config, workers=run.workers, seed=seed)
+        self._secret = secret
         if 1 in (config.runtime.min_workers, len(run.running)):  # then it may train and end alone
             merge = msgspec.structs.replace(config.merge, alone=True)
             self.config = msgspec.structs.replace(self.config, merge=merge)
@@ -235,6 +245,7 @@ class Supervisor:
             "rejoins": rejoins,
             "returns": process.restarts_left > 0,
             "limits": process.limits,
+            "secret": self._secret,
         }
         hidden.clear(process.folder.hidden)
         if (span is not None or rejoins) and process is self.processes[0]:
@@ -565,6 +576,7 @@ class Supervisor:
         return {
             "faults": self.faults,
             "restarts": self.restarts,
+            "seed": self.config.seed,
             **combine_results(results, self.out),
         }
 

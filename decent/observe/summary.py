@@ -117,7 +117,7 @@ def summarise(
     summary: Summary = {
         "decent": VERSION,
         "environment": describe_environment(),
-        "seed": config.seed,
+        "seed": outcome.get("seed", config.seed),
         "steps": config.planned,
         "task": None if script else config.task.name,
         "script": script,

@@ -93,6 +93,8 @@ class World:
     """then the step of a checkpoint that the script has loaded by itself"""
     limits: PartLimits = field(default_factory=lambda: PartLimits())
     """of such a script's parts, as earlier processes of this worker have found them"""
+    secret: str = field(default="", repr=False)
+    """with private data, it seeds the script in place of the run's seed, and is never sent"""
     shared_devices: set[str] = field(default_factory=set)
     """the types of device of which this worker would have more if it were alone"""
     warnings: list[str] = field(default_factory=list)

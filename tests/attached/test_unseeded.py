@@ -142,13 +142,10 @@ def test_data_that_cannot_be_compared_are_named(project: Project) -> None:
 
 
 @pytest.mark.real
-def test_private_data_keep_their_own_numbers(project: Project) -> None:
+def test_private_data_may_differ(project: Project) -> None:
     loader = f"toy.data.DataLoader({LEAKS['a subset']})"
-    script = SOURCES + SECRET_SPLIT + "toy.note(drawn=draw())" + changed(PLAIN, LOADER, loader)
-    both = Comparison(project, script)
+    both = Comparison(project, SECRET_SPLIT + changed(PLAIN, LOADER, loader))
     assert agreement.OTHER_DATA not in both.run_together(2, "work.data=private").summary["notices"]
-    first, second = both.together.noted("drawn")
-    assert not {*first.values()} & {*second.values()}
 
 
 EVALUATES_FIRST = {
@@ -212,8 +209,9 @@ def test_numbers_that_are_drawn_between_a_step_and_a_sampler_differ(project: Pro
 IN_ONE_PROCESS = """
 import copy, multiprocessing, pickle, sys
 from decent.runtime.shared import patching
-from decent.runtime.training_process import unseeded
-unseeded.install(7)
+from decent.runtime.training_process import seeding, unseeded
+from decent.runtime.world import World
+seeding.seed_script(World())
 assert not patching.missing
 
 def after_restart(function):

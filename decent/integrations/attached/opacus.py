@@ -16,6 +16,7 @@ import torch
 from decent.errors import ConfigError
 from decent.runtime.attached.script import ScriptObserver
 from decent.runtime.shared.patching import describe_library, wrap_attribute
+from decent.runtime.training_process.unseeded import keep_secret
 
 
 def attach(script: ScriptObserver, module: ModuleType) -> None:
@@ -34,4 +35,5 @@ def _init_private_optimizer(
 ) -> None:
     original(*arguments, **options)
     script.has_privacy = True
+    keep_secret()
     torch.seed()

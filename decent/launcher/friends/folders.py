@@ -19,7 +19,7 @@ from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
 from decent.launcher.agreement import LaunchSettings
 from decent.launcher.friends.invitation import InvitationCode, OfferedRun
-from decent.launcher.resume import config_changes, read_unfinished_run, with_stored_graph
+from decent.launcher.resume import config_changes, read_unfinished_run, with_stored_defaults
 from decent.system.files import belongs_to_user
 
 PATTERNS = "runs/*/", "*/", ""
@@ -89,7 +89,7 @@ def unfinished_runs(config: Config) -> Iterator[tuple[Path, list[str]]]:
             if not is_inviter(folder) or _has_run_ended(folder):
                 continue
             read_unfinished_run(folder)  # also raises if it was interrupted before it began
-            changes = config_changes(folder, with_stored_graph(folder, config))
+            changes = config_changes(folder, with_stored_defaults(folder, config))
             if not any(each.startswith(WHAT_TRAINS) for each in changes):
                 yield folder, changes
 
@@ -125,6 +125,6 @@ def copy_checkpoints(earlier: Path, out: Path) -> None:
     if source.workers.is_dir():
         logs = shutil.ignore_patterns(source.worker(0).log.name)  # they would be shown again
         shutil.copytree(source.workers, RunFolder(out).workers, ignore=logs, dirs_exist_ok=True)
-    for file in (source.machines, source.identity):
+    for file in (source.machines, source.identity, source.secret):
         if file.is_file():
             shutil.copy(file, out)

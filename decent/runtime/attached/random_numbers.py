@@ -24,7 +24,12 @@ from torch import Tensor
 from torch.utils import data
 
 from decent.runtime.training_process.seeding import set_seeds
-from decent.runtime.training_process.unseeded import CREATED, SEEDS, seed_from_system
+from decent.runtime.training_process.unseeded import (
+    CREATED,
+    SEEDS,
+    seed_from_system,
+    seed_globals_from_system,
+)
 from decent.schedule import stream
 
 PLAIN_SAMPLERS = (
@@ -113,10 +118,16 @@ def _swap_states(states: dict[Generator, Any], generators: Collection[Generator]
 
 
 class RandomNumbers:
-    """Switches the global generators of worker `me` between the common states and its own."""
+    """Switches the global generators of worker `me` between the common states and its own.
 
-    def __init__(self, me: int) -> None:
+    A site has no states in common with others. Its `secret` enters all seeds, except for those of
+    the steps, which the system gives.
+    """
+
+    def __init__(self, me: int, is_site: bool = False, secret: str = "") -> None:
         self.me = me
+        self._is_site = is_site
+        self._secret = [secret] if secret else []
         self.seed: int | None = None
         """the same at all workers; None while all of them draw the same numbers anyway"""
         self.is_seeded_by_rank = False
@@ -132,7 +143,7 @@ class RandomNumbers:
         self._trainings = 0
 
     def _seed_for(self, *names: str | int) -> int:
-        return int(stream(self.seed or 0, self._trainings, *names).integers(2**32))
+        return int(stream(self.seed or 0, self._trainings, *self._secret, *names).integers(2**32))
 
     def begin_training(self) -> None:
         """Forget which generators the steps of an earlier training have used."""
@@ -146,6 +157,11 @@ class RandomNumbers:
             return
         CREATED.update()
         self._common = {each: each.get_state() for each in (*GENERATORS, *UNSEEDED)}
+        if self._is_site:
+            self.used = {*self._common}
+            _seed(UNSEEDED, 0)
+            seed_globals_from_system()
+            return
         first, second, third = (int(each.digest(self._common[each])) for each in GENERATORS)
         self.digests = first % 2**16, second % 2**16, third % 2**16
         _seed(self.used, self._seed_for("worker", self.me, step))

@@ -72,7 +72,9 @@ class ScriptObserver:
         self.framework = FrameworkInfo()
         self.training: ScriptTraining | None = None
         """from its first step until the script ends it"""
-        self.numbers = RandomNumbers(0 if world.is_baseline else world.me)
+        self.numbers = RandomNumbers(
+            0 if world.is_baseline else world.me, world.is_site, world.secret
+        )
         self.loaders = LoaderTracker(
             self.numbers, world.config.work.loss, self._count_own_step, self._on_pass_end
         )

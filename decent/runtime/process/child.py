@@ -236,7 +236,7 @@ def _run_rank(index: int, assignment: WorkerAssignment) -> None:
 
 def _run_as_main(here: World, threads: WorkerThreads) -> None:
     """Run the script with the environment variables and random numbers of this worker."""
-    seeding.seed_script(here.config, here.me)
+    seeding.seed_script(here)
     pose_as_main_process()
     pose_as_terminal()
     _hide_secrets_in_output(here.config.script.arguments)
@@ -248,7 +248,6 @@ def _run_as_main(here: World, threads: WorkerThreads) -> None:
         site_start.watch_loaders(here)
     set_environment(here, is_attached=script is not None)
     if script is not None:
-        seeding.seed_unseeded_generators(here)
         replace_launchers()
         atexit.register(script.turns.announce_script_ended)
     with _explaining_missing_group(here), attaching.retrying_with_other_parts(here, script):

@@ -46,6 +46,7 @@ def running_other_ranks(world: World, main: Main) -> Iterator[None]:
         "run": world.run,
         "config": world.config,
         "here": world.here,
+        "secret": world.secret,
     }
     others = spawn(main, (assignment,), world.ranks - 1, join=False)  # type: ignore[no-untyped-call]
     ended = threading.Event()

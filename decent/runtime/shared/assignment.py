@@ -24,3 +24,4 @@ class WorkerAssignment(TypedDict, total=False):
     rejoins: bool
     returns: bool
     limits: PartLimits
+    secret: str

@@ -216,7 +216,8 @@ class Checkpointer:
         """
         self._progress = progress
         if self.found:
-            restore_random_states(self.found["random"])
+            if not self._world.is_site or self._world.n == 1:  # peers must not see noise twice
+                restore_random_states(self.found["random"])
         elif self._files and self._world.rejoins:  # only now that a newer model has arrived
             self._files.discard(0)
         self._taken_s = time.perf_counter()

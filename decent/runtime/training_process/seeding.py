@@ -7,6 +7,9 @@ generators would have returned next. So a run can be repeated, and yet every wor
 and augments in its own way. When the `Gossip` is closed, the common numbers continue, so that all
 workers split the data of a further training alike.
 
+With private data, the first seeds follow from the site's secret, and the system gives those of the
+steps. So no peer knows the noise of a step, and a resumed run does not repeat it.
+
 A script may prevent both. If it sets different seeds before it builds the model, the model of
 worker 0 counts (see `common_start`). If its data loader returns the same batches at all workers,
 the user is warned at the end of the run; for that, each worker reports a digest of its first batch
@@ -21,11 +24,11 @@ from typing import Any
 import numpy as np
 import torch
 
-from decent.config import Config
 from decent.files.run_folder import RunFolder
 from decent.files.worker_log import say
 from decent.model.inventory import ParameterInventory
 from decent.model.model_file import save_run_model
+from decent.runtime.shared.imports import after_import
 from decent.runtime.training_process import unseeded
 from decent.runtime.world import World
 from decent.schedule import stream
@@ -33,25 +36,25 @@ from decent.schedule import stream
 States = tuple[Any, Any, torch.Tensor]
 
 
-def _seed_of_script(config: Config, me: int) -> int:
-    """Return the seed with which a script starts: alike at all workers, unless `init` is "own"."""
-    own = [me] if config.init == "own" else []
-    return int(stream(config.seed, "script", *own).integers(2**32))
+def seed_script(world: World) -> None:
+    """Seed the global generators before a script starts, and those that it creates without a seed.
 
-
-def seed_script(config: Config, me: int) -> None:
-    """Seed the global generators before a script starts."""
-    seed = _seed_of_script(config, me)
-    set_seeds(seed, seed, seed)
-
-
-def seed_unseeded_generators(world: World) -> None:
-    """Also seed the generators that a script without a Gossip creates, unless its data are private.
-
-    With private data, no worker can train on another's validation set.
+    They are alike at all workers, unless `init` is "own" or the site has a secret.
     """
-    if world.config.work.data != "private":
-        unseeded.install(_seed_of_script(world.config, world.me))
+    own = [world.me] if world.config.init == "own" else []
+    numbers = stream(world.config.seed, "script", *own)
+    if world.secret:
+        numbers = stream(0, world.secret, *own)
+    seed = int(numbers.integers(2**32))
+    set_seeds(seed, seed, seed)
+    if world.secret:  # the initial weights, which peers get, must not betray these
+        random.seed(numbers.bytes(16))
+        np.random.seed(numbers.integers(2**32, size=4))
+        seed = int.from_bytes(numbers.bytes(16))
+    else:
+        after_import(["opacus"], unseeded.keep_secret)
+    if world.secret or not world.is_site:
+        unseeded.install(seed)
         world.on_own_gossip.append(unseeded.keep_secret)
 
 
@@ -88,6 +91,8 @@ def seed_worker(world: World, planned: int | None = None, begun: int = 0) -> Sta
     )
     common = cpu_states()
     set_seeds(*(int(stream(each, *names).integers(2**32)) for each in drawn))
+    if world.is_site:
+        unseeded.seed_globals_from_system()
     return common
 
 

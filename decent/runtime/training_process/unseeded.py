@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import os
 import random
+import secrets
 import threading
 from collections import Counter, deque
 from collections.abc import Iterable
@@ -19,7 +20,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from decent.runtime.shared.imports import after_import
 from decent.runtime.shared.patching import wrap_attribute
 
 LOW_BITS = 0x5EED_ED00
@@ -106,7 +106,6 @@ def install(key: int) -> None:
     wrap_attribute(random, "seed", _seed_python)
     random.seed.__qualname__ = "seed"  # so that pickle finds it
     _continue_in_forks()
-    after_import(["opacus"], keep_secret)
 
 
 def keep_secret(_: ModuleType | None = None) -> None:
@@ -121,6 +120,13 @@ def seed_from_system(generators: Iterable[np.random.BitGenerator]) -> None:
     """Give each of these generators a seed that nobody else knows."""
     for each in generators:
         each.state = type(each)().state
+
+
+def seed_globals_from_system() -> None:
+    """Give each global generator, also those of GPUs, a seed that nobody else knows."""
+    random.seed(secrets.randbits(128))
+    np.random.seed(np.random.SeedSequence().generate_state(4))
+    torch.manual_seed(secrets.randbits(63))
 
 
 def _default_rng(original: Any, seed: Any = None) -> Any:
