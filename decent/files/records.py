@@ -131,6 +131,8 @@ class PartLimits(TypedDict, total=False):
     """why it can bear no part at all"""
     repeats_fully: bool
     """whether it has to load and compute each step while it catches up"""
+    needs_rank_zero: bool
+    """whether it works only with the rank 0 (see `attached.main_process`)"""
 
 
 class Status(TypedDict, total=False):

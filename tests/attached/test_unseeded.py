@@ -159,20 +159,6 @@ import torch, numpy, toy
 from torch.optim.optimizer import register_optimizer_step_post_hook
 register_optimizer_step_post_hook(lambda *_: toy.note(late=numpy.random.rand()))
 """
-INDICES = """
-for index, count in {}:
-    assert 16 % count == 0 and type(index) is type(count) is int
-    if index == 0:
-        with open("once.txt", "a") as file:
-            print("written", file=file)
-    toy.note(same=[[*range(4)][index::count], [k for k in range(4) if k % count == index]])
-"""
-INDICES_OF = {
-    "accelerate": "[(accelerator.process_index, accelerator.num_processes), "
-    "(accelerator.local_process_index, accelerator.num_processes)]",
-    "transformers": "[(args.process_index, args.world_size), "
-    "(args.local_process_index, args.world_size)]",
-}
 
 
 @pytest.mark.long(unless=["accelerate"])
@@ -181,13 +167,9 @@ INDICES_OF = {
 @pytest.mark.usefixtures("preloaded")
 def test_workers_are_no_twins_after_an_evaluation(project: Project, framework: str) -> None:
     script = changed(Habits(framework).script(), *EVALUATES_FIRST[framework])
-    both = Comparison(
-        project, AFTER_EACH_STEP + script + INDICES.format(INDICES_OF.get(framework, []))
-    )
+    both = Comparison(project, AFTER_EACH_STEP + script)
     both.check_same_job(2)
     both.check_divided(2)
-    if framework in INDICES_OF:
-        assert (both.together.folder / "once.txt").read_text() == 2 * "written\n"
     for name in ("noise", "late"):
         same = {*both.together.noted(name, 0)} & {*both.together.noted(name, 1)}
         assert len(same) <= 3  # two steps show what is used, and a later pass may begin whole

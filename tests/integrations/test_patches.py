@@ -18,7 +18,7 @@ from attached.test_loops import PLAIN, changed
 from real.runs import Project
 
 from decent.errors import ConfigError
-from decent.integrations.attached import keras
+from decent.integrations.attached import accelerate, keras
 from decent.runtime.attached import hooks
 from decent.runtime.process import attaching
 from decent.runtime.shared import patching
@@ -36,7 +36,7 @@ PATCHED = {
         "torch._dynamo:OptimizedModule": "__call__",
         "torch.amp:GradScaler": "step scale update",
         "torch.autograd": "backward grad",
-        "torch.distributed": "init_process_group",
+        "torch.distributed": f"init_process_group get_rank barrier {hooks.ROOTED}",
         "torch.nn:Module": "train state_dict load_state_dict",
         "torch.nn.utils": f"{CLIPPING} clip_grads_with_norm_",
         "torch.nn.utils.clip_grad": CLIPPING,
@@ -46,16 +46,17 @@ PATCHED = {
         "torch.utils.data:DistributedSampler": "__init__",
     },
     "transformers.trainer": {
-        ":Trainer": "train save_model is_world_process_zero is_local_process_zero",
+        ":Trainer": "train save_model is_world_process_zero is_local_process_zero "
+        "create_accelerator_and_postprocess",
         ":TrainingArguments": "should_save",
     },
     "accelerate.accelerator": {
         ":Accelerator": "prepare_model prepare_optimizer accumulate wait_for_everyone "
-        "check_trigger",
+        "check_trigger prepare_data_loader process_index local_process_index",
         "accelerate.data_loader:DataLoaderShard": "__iter__",
         "accelerate.data_loader:DataLoaderDispatcher": "__iter__",
         "accelerate.state:PartialState": "is_main_process is_local_main_process on_main_process "
-        "on_local_main_process",
+        "on_local_main_process on_last_process on_process on_local_process",
     },
     "lightning.pytorch.trainer.trainer": {":Trainer": f"{RANKS} fit"},
     "pytorch_lightning.trainer.trainer": {":Trainer": f"{RANKS} fit"},
@@ -122,6 +123,7 @@ def attach(module: str, monkeypatch: pytest.MonkeyPatch) -> Callable[[], Patches
     patches: Patches = set()
     monkeypatch.setattr(patching, "missing", [])
     monkeypatch.setitem(vars(patching), "setattr", lambda *given: patches.add(given[:2]))
+    monkeypatch.setitem(vars(accelerate), "setattr", Mock())  # for attributes of instances
     monkeypatch.setattr(hooks, "register_module_parameter_registration_hook", Mock())
 
     def run() -> Patches:

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from types import ModuleType
+from functools import partial
+from types import ModuleType, SimpleNamespace
 from typing import Any
-from weakref import WeakKeyDictionary, proxy
+from weakref import WeakKeyDictionary, WeakSet, proxy
 
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
-from accelerate.state import PartialState
+from accelerate.state import PartialState, do_nothing
 
+from decent.runtime.attached import main_process
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode
 from decent.runtime.attached.hooks import override_unless_main
 from decent.runtime.attached.script import ScriptObserver
-from decent.runtime.shared.patching import wrap_attribute
+from decent.runtime.shared.patching import replace_attribute, wrap_attribute
 
 NAME = "Accelerate"
+OF_TRAINERS = WeakSet[Any]()
+"""Accelerators that keep the index 0, because trainers such as GRPO's slice their batches by it"""
 
 
 def attach(script: ScriptObserver, module: ModuleType) -> None:
@@ -28,8 +32,17 @@ def attach(script: ScriptObserver, module: ModuleType) -> None:
         wrap_attribute(kind, "__iter__", hooks.iterate)
     for name in ("is_main_process", "is_local_main_process"):
         override_unless_main(script, PartialState, name, False)
-    for name in ("on_main_process", "on_local_main_process"):
-        override_unless_main(script, PartialState, name, lambda *_, **__: None)
+    for kind in ("", "local_", "main_", "local_main_", "last_"):
+        wrap_attribute(PartialState, f"on_{kind}process", hooks.on_process)
+    wrap_attribute(module.Accelerator, "prepare_data_loader", hooks.prepare_data_loader)
+    for name in ("process_index", "local_process_index"):
+        replace_attribute(module.Accelerator, name, lambda _: property(hooks.index_for_script))
+        setattr(PartialState, name, property(hooks.index, partial(_store, name)))
+
+
+def _store(name: str, state: Any, value: int) -> None:
+    """Keep Accelerate's own index, which its `AcceleratorState` copies."""
+    vars(state)[name] = value
 
 
 class _Hooks:
@@ -39,6 +52,29 @@ class _Hooks:
         self._script = script
         self._models = WeakKeyDictionary[Any, list[Any]]()  # by Accelerator
         self._accumulating: Any = None  # the Accelerator
+        self._is_preparing = False  # a loader, for which Accelerate itself reads the index
+
+    def index(self, state: Any) -> int:
+        return 0 if self._script.has_own_gossip else main_process.shown_rank()
+
+    def index_for_script(self, accelerator: Any) -> int:
+        if self._is_preparing or accelerator in OF_TRAINERS:
+            return 0
+        main_process.note_question()
+        return self.index(accelerator)
+
+    def on_process(
+        self, original: Any, state: Any, function: Any = None, *more: Any, **named: Any
+    ) -> Any:
+        decorated = original(state, function, *more, **named)
+        return decorated if function is None or state.is_main_process else do_nothing
+
+    def prepare_data_loader(self, original: Any, *arguments: Any, **options: Any) -> Any:
+        self._is_preparing = True
+        try:
+            return original(*arguments, **options)
+        finally:
+            self._is_preparing = False
 
     def prepare_model(self, original: Any, accelerator: Any, *given: Any, **options: Any) -> Any:
         model = original(accelerator, *given, **options)
@@ -70,6 +106,8 @@ class _Hooks:
 
     def iterate(self, original: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
         """Yield only this worker's batches of each gradient accumulation window of `loader`."""
+        if isinstance(loader, DataLoaderDispatcher):  # which loads only at the index 0
+            loader.state = SimpleNamespace(**vars(loader.state))
         batches = original(loader)
         for batch in batches:
             training = self._script.current_training

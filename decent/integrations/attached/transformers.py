@@ -16,6 +16,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoin
 
 from decent.files.worker_log import say
 from decent.integrations import transformers as callbacks
+from decent.integrations.attached.accelerate import OF_TRAINERS
 from decent.integrations.attached.trainer_evaluation import TrainerEvaluations
 from decent.runtime.attached.catching_up.handover import BEST_ELSEWHERE
 from decent.runtime.attached.choice import FrameworkInfo
@@ -23,7 +24,7 @@ from decent.runtime.attached.gossip import AttachedGossip
 from decent.runtime.attached.hooks import override_unless_main
 from decent.runtime.attached.main_process import has_main_died, is_main
 from decent.runtime.attached.script import ScriptObserver
-from decent.runtime.shared.patching import patched_method, wrap_attribute
+from decent.runtime.shared.patching import patched_method, replace_attribute, wrap_attribute
 from decent.runtime.world import here
 
 
@@ -33,7 +34,18 @@ def attach(script: ScriptObserver, module: ModuleType) -> None:
     wrap_attribute(module.Trainer, "save_model", partial(_save_model, script))
     for name in ("is_world_process_zero", "is_local_process_zero"):
         override_unless_main(script, module.Trainer, name, False)
-    override_unless_main(script, module.TrainingArguments, "should_save", False, has_main_died)
+    override_unless_main(script, module.TrainingArguments, "should_save", False)
+    replace_attribute(module.TrainingArguments, "should_save", _or_if_main_has_died)
+    wrap_attribute(module.Trainer, "create_accelerator_and_postprocess", _create_accelerator)
+
+
+def _or_if_main_has_died(should_save: Any) -> property:
+    return property(lambda args: should_save.fget(args) or has_main_died())
+
+
+def _create_accelerator(original: Callable[[Any], None], trainer: Any) -> None:
+    original(trainer)
+    OF_TRAINERS.add(trainer.accelerator)
 
 
 def _train(

@@ -6,7 +6,7 @@ import gc
 import os
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial, wraps
 from typing import Any
 
@@ -20,20 +20,18 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, DistributedSampler
 
-from decent.runtime.attached.main_process import is_main
+from decent.runtime.attached import main_process
 from decent.runtime.attached.script import ScriptObserver
 from decent.runtime.attached.step_size import note_overflow
 from decent.runtime.shared.patching import replace_attribute, wrap_attribute
+from decent.runtime.world import here
+
+ROOTED = "broadcast broadcast_object_list gather gather_object scatter scatter_object_list"
+"""functions of torch.distributed in which rank 0 has a part of its own"""
 
 
-def override_unless_main(
-    script: ScriptObserver,
-    kind: type,
-    name: str,
-    value: Any,
-    unless: Callable[[], bool] = lambda: False,
-) -> None:
-    """Let a method or property return `value`, except in the main process, and `unless`."""
+def override_unless_main(script: ScriptObserver, kind: type, name: str, value: Any) -> None:
+    """Let a method or property return `value`, except in the main process."""
 
     def override(original: Any) -> Any:
         is_property = isinstance(original, property)
@@ -41,12 +39,13 @@ def override_unless_main(
 
         @wraps(function)
         def answer(*arguments: Any, **options: Any) -> Any:
-            return function(*arguments, **options) if script.has_own_gossip or unless() else value
+            return function(*arguments, **options) if script.has_own_gossip else value
 
         return property(answer) if is_property else answer
 
     # The main process has to notice a missing name too.
-    replace_attribute(kind, name, lambda original: original if is_main() else override(original))
+    is_main = main_process.is_main()
+    replace_attribute(kind, name, lambda original: original if is_main else override(original))
 
 
 def install_hooks(script: ScriptObserver) -> None:
@@ -64,6 +63,10 @@ def install_hooks(script: ScriptObserver) -> None:
             distributed, "init_process_group", partial(_init_single_process_group, script)
         )
         wrap_attribute(DistributedSampler, "__init__", partial(_init_unsharded_sampler, script))
+        wrap_attribute(distributed, "get_rank", partial(_get_rank, script))
+        wrap_attribute(distributed, "barrier", partial(_barrier, script))
+        for name in ROOTED.split():
+            wrap_attribute(distributed, name, partial(_call_as_rank_zero, script))
 
 
 def _observe_optimizers(script: ScriptObserver) -> None:
@@ -264,6 +267,27 @@ def _init_single_process_group(
         os.close(descriptor)
         store = stores.FileStore(path, 1)  # which deletes the file at its end
     return original(backend, store=store, rank=0, world_size=1)
+
+
+def _get_rank(script: ScriptObserver, original: Any, group: Any = None) -> Any:
+    rank = original(group)
+    if group is not None or script.has_own_gossip:  # torch itself names the group
+        return rank
+    main_process.note_question()
+    return main_process.shown_rank()
+
+
+def _barrier(script: ScriptObserver, original: Any, *arguments: Any, **options: Any) -> Any:
+    if script.is_observed:
+        script.wait_for_main("barrier of torch")
+    return original(*arguments, **options)
+
+
+def _call_as_rank_zero(script: ScriptObserver, original: Any, *given: Any, **options: Any) -> Any:
+    world = here()
+    if script.is_observed and (not world.phases or (len(world.phases) == 1 and world.is_training)):
+        main_process.restart_as_first()
+    return original(*given, **options)
 
 
 def _init_unsharded_sampler(

@@ -2,6 +2,10 @@
 
 The first worker of each machine is its *main process*. It prepares the data before the others look
 for them, and they can wait for it later. Only worker 0 uploads, and logs to a tracker's server.
+
+A script sees the rank 0 only in the main process. The number of processes stays 1, so nothing is
+scaled. But it may also choose a GPU, a seed or its data by its rank. If it then fails, differs from
+the main process, or expects a message from rank 0, its worker starts again and gives it 0.
 """
 
 from __future__ import annotations
@@ -18,6 +22,7 @@ from typing import Any
 
 from decent.files.run_folder import RunFolder
 from decent.files.worker_log import say
+from decent.runtime.attached import limits
 from decent.runtime.shared.endpoints import SLOW_START, Endpoint, Endpoints
 from decent.runtime.shared.imports import after_import
 from decent.runtime.shared.waiting import Reminder
@@ -35,6 +40,11 @@ TRACKERS_OFF = {"WANDB_MODE": "disabled", "COMET_START_ONLINE": "0", "CLEARML_OF
 """environment variables that keep trackers from their servers"""
 UPLOADS = ("create_commit", "upload_folder", "upload_large_folder", "create_tag", "create_branch")
 """methods of Hugging Face's HfApi"""
+AS_FIRST = (
+    "the script needs the rank 0 at every worker, so all of them do what it does at that rank. "
+    "Files are still written once"
+)
+_is_shown = False  # whether the script has seen a rank above 0
 
 
 def first_local_worker() -> int:
@@ -52,6 +62,43 @@ def has_main_died() -> bool:
     """Return whether the main process of this machine has failed, or has left the run."""
     folder = here().folder
     return folder is not None and bool(Endpoints(folder).find(first_local_worker()).gone)
+
+
+def shown_rank() -> int:
+    """Return the rank for the script."""
+    global _is_shown
+    if is_main() or here().limits.get("needs_rank_zero"):
+        return 0
+    _is_shown = True
+    return here().me
+
+
+def note_question() -> None:
+    """Note that the script itself has asked for its rank, so it may seed by it."""
+    if not here().asked_for_rank:
+        here().asked_for_rank.append("rank")
+
+
+def restart_as_first(unless_main_has: Any = None) -> None:
+    """Start again with the rank 0, if the script has seen another and the main process can train.
+
+    Go on if that has announced the same `unless_main_has` with `compare_with_main`.
+    """
+    if _is_shown:
+        first = first_local_worker()
+        preparing.wait_for_milestone(first, ARRIVED)
+        is_same = preparing.has_reached(first, str(unless_main_has))
+        if preparing.has_reached(first, ARRIVED) and not is_same:
+            limits.restart(here(), {"needs_rank_zero": True}, AS_FIRST)
+
+
+def compare_with_main(job: Any) -> None:
+    """Before the first step, check that the rank has not changed the script's `job`."""
+    if is_main():
+        preparing.announce_milestone(str(job))
+    restart_as_first(unless_main_has=job)
+    if here().limits.get("needs_rank_zero"):
+        here().warnings.append(AS_FIRST)
 
 
 class LocalBarriers:

@@ -17,13 +17,14 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from multiprocessing import util
+from operator import length_hint
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 from decent.errors import DecentError
 from decent.files.records import PartLimits, SpeedupEstimate
@@ -31,7 +32,7 @@ from decent.files.run_folder import RunFolder
 from decent.files.script_logs import ResumedLogs
 from decent.files.worker_log import say
 from decent.model.changes import Snapshot
-from decent.runtime.attached import limits
+from decent.runtime.attached import limits, main_process
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode
 from decent.runtime.attached.files import OwnFiles
 from decent.runtime.attached.loaders import LoaderTracker, Start
@@ -206,12 +207,16 @@ class ScriptObserver:
         self._kinds = [(each.dtype, each.device) for each in learnable]
 
         arrived_s = time.perf_counter()
+        self._choose_seed()
+        if is_first and world.config.work.data != "private" and not world.config.apart:
+            sets = [each.source.dataset for each in self.loaders.in_use]
+            sizes = [length_hint(each) for each in sets if not isinstance(each, IterableDataset)]
+            main_process.compare_with_main([self.numbers.seed, *sizes])
         own_step_s = arrived_s - (self.loaders.first_batch_s or arrived_s)
         if self.turns.wait_for_all(own_step_s if is_new_run and self._may_lack_workers else None):
             world = replace(world, rejoins=True)
         if self.loaders.first_batch_s is not None:  # the time of the first step is the worker's own
             self.loaders.first_batch_s += time.perf_counter() - arrived_s
-        self._choose_seed()
         self.numbers.begin_training()
         model = ScriptModel(learnable, self.framework.models)
         self.framework.models.clear()

@@ -143,5 +143,7 @@ def retrying_with_other_parts(world: World, script: ScriptObserver | None) -> It
             raise
         restart = script.prepare_restart(error)
         if restart is None:
+            if not world.phases:
+                main_process.restart_as_first()
             raise
         limits.restart(world, *restart)

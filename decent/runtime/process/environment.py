@@ -23,6 +23,7 @@ from typing import Any
 
 from decent.files.worker_log import say
 from decent.inputs.script import IN_WORKER
+from decent.runtime.attached.main_process import shown_rank
 from decent.runtime.world import World
 from decent.system import cards
 
@@ -81,7 +82,7 @@ def _expose_ranks_on_demand(variables: Mapping[str, str], asked: list[str]) -> N
     """Expose the rank `variables` only to code that requires them, and list those in `asked`.
 
     `os.environ[name]` finds them, and `get` does if its default is a rank of 0. The `LIBRARIES` use
-    `get`, so that ends with their import.
+    `get`, so that ends with their import; RANK then only tells the main process from the others.
     """
     kind: Any = type(os.environ)
 
@@ -102,6 +103,8 @@ def _expose_ranks_on_demand(variables: Mapping[str, str], asked: list[str]) -> N
         def get(self, name: str, default: Any = None) -> Any:
             is_rank = name.endswith("RANK") and name in variables and default in (0, "0")
             is_given = is_rank and not any(each in sys.modules for each in LIBRARIES)
+            if is_rank and name == "RANK" and not (is_given or name in self):
+                return str(shown_rank())
             return self[name] if is_given or name in self else default
 
         def pop(self, name: str, *default: Any) -> Any:
