@@ -73,6 +73,7 @@ def invite(folder: Path | None, accept: str | None, remove: str | None) -> None:
         click.echo(f"{waiting[accept]} is let in", err=True)
     if remove is not None:
         click.echo(f"{removal.ask_to_remove(folder, remove).label} is removed", err=True)
+        click.echo("Newcomers need a new invitation, which `decent invite` prints.", err=True)
     if accept is None and remove is None:
         click.echo(f"decent join {RunFolder(folder).invitation.read_text('utf-8').strip()}")
         for number, who in waiting.items():
@@ -188,6 +189,7 @@ def _run_as_inviter(
     """Print the invitation, run this machine's workers, and return the exit code. `before` is the
     folder of the run that this one replaces."""
     from decent.cli import run
+    from decent.launcher.friends import folders
     from decent.launcher.friends.entrance import ReachableRendezvous, local_hosts
     from decent.launcher.friends.invitation import with_forward_slashes
     from decent.launcher.friends.invited import Participant
@@ -209,6 +211,7 @@ def _run_as_inviter(
         stack.callback(entrance.close)
         participant = Participant(
             code,
+            folders.read_keyring(before or plan.out, code),
             offering.offer,
             entrance,
             stack.enter_context(closing(LocalNetwork(local_hosts()))),

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
+from msgspec import structs
 
 from decent import __version__
 from decent.cli import options
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from decent.launcher.friends.join import FoundRun
     from decent.launcher.friends.readiness import Readiness
     from decent.launcher.friends.workplace import GuestFolders
+    from decent.transport.keyring import Keyring
     from decent.transport.local_network import Announcement, LocalNetwork
 
 SHOWN_LINES = 12
@@ -120,7 +122,8 @@ def join(
         network = stack.enter_context(closing(LocalNetwork(local_hosts())))
         parsed = parsed or _ask_to_join_local_run(network, own, yes)
         again = ["decent", "join", *([] if code else [str(parsed)]), *ctx.meta[WORDS]]
-        parsed, found, earlier = _find_latest_run(parsed, network, own.out)
+        parsed, keys, found, earlier = _find_latest_run(parsed, network, own.out)
+        parsed = structs.replace(parsed, key=keys.key)
         if arguments and not found.offer.has_script:
             raise click.UsageError("this run has no script that takes arguments")
         workplace = GuestFolders(parsed, found, arguments)
@@ -144,6 +147,7 @@ def join(
             click.echo(entrance.describe_mapping(), err=True)
         participant = Participant(
             parsed,
+            keys,
             found.offer,
             entrance,
             network,
@@ -258,22 +262,23 @@ def _earlier_folder(code: InvitationCode, out: Path | None) -> Path | None:
 
 def _find_latest_run(
     code: InvitationCode, network: LocalNetwork, out: Path | None
-) -> tuple[InvitationCode, FoundRun, Path | None]:
-    """Find the newest run of an invitation; return its code, the run, and our earlier folder."""
+) -> tuple[InvitationCode, Keyring, FoundRun, Path | None]:
+    """Find the newest run of an invitation; return its code and keys, the run, and our folder."""
     from decent.launcher.friends import folders, join
 
     code = folders.latest_run_of_invitation(code, out)
+    earlier = _earlier_folder(code, out)
+    keys = folders.read_keyring(earlier, code)
     with options.progress_on_stderr() as tell:
         try:
-            earlier = _earlier_folder(code, out)
-            return code, _find_run(code, network, earlier, tell), earlier
+            return code, keys, _find_run(code, keys, network, earlier, tell), earlier
         except join.HasSuccessor as later:
             code = later.code
         if AGREED not in os.environ:
             click.echo("The model has changed, so the invitation leads to a new run.\n", err=True)
         earlier = _earlier_folder(code, out)
         try:
-            return code, _find_run(code, network, earlier, tell), earlier
+            return code, keys, _find_run(code, keys, network, earlier, tell), earlier
         except join.HasSuccessor:
             raise RuntimeFault(
                 "this invitation leads to two different runs. Ask for a new one"
@@ -281,14 +286,18 @@ def _find_latest_run(
 
 
 def _find_run(
-    code: InvitationCode, network: LocalNetwork, earlier: Path | None, tell: Callable[[str], None]
+    code: InvitationCode,
+    keys: Keyring,
+    network: LocalNetwork,
+    earlier: Path | None,
+    tell: Callable[[str], None],
 ) -> FoundRun:
     """Fetch the run's description from its machines; if none answers, read it from `earlier`."""
     from decent.files.machines import read_machines
     from decent.launcher.friends import folders, join
 
     try:
-        return join.find_run(code, network, read_machines(earlier) if earlier else (), tell)
+        return join.find_run(code, keys, network, read_machines(earlier) if earlier else (), tell)
     except join.NobodyThere as error:
         before = folders.own_machine(earlier) if earlier else None
         if earlier is not None and before is not None:
@@ -315,8 +324,6 @@ def _ask_for_consent(
 ) -> VirtualEnvironment | None:
     """Show the code, libraries and data to be received, and ask for the user's consent. Return the
     virtual environment to switch to if libraries are missing, else None."""
-    from msgspec import structs
-
     from decent.launcher.friends.environment import VirtualEnvironment
 
     offer = found.offer

@@ -121,6 +121,8 @@ class MembershipRecord(Machine, kw_only=True):
     """HOST:PORT at which that server may be reached"""
     documents: dict[str, str] = {}
     """the digests of the run's documents that it has stored at the servers, by name"""
+    key: str = ""
+    """its public key, for which the run's next key is encrypted (see `transport.keyring`)"""
     removed: list[str] = []
     """the ids of the machines that it has removed from the run"""
     losses: list[tuple[Whole, float]] = []

@@ -47,6 +47,8 @@ class RunFolder:
         """the code with which other machines join; keep it secret"""
         self.secret = path / "secret.txt"
         """with `--private`: seeds the script on this machine; keep it secret"""
+        self.keyring = path / "keyring.json"
+        """what lets this machine return to an invited run after a removal; keep it secret"""
         self.offer = path / "offer.json"
         """the source files, libraries and paths of data of an invited run"""
         self.machines = path / "machines.json"

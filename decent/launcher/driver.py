@@ -73,15 +73,12 @@ class MachineConnection(Protocol):
         """Return `config` with the address at which this machine's workers listen."""
 
 
-def own_machine(config: Config, out: Path, prefix: str = "") -> OwnMachine:
-    """Load this machine's membership record from the run folder, or create a new one.
-
-    A new machine id starts with `prefix`.
-    """
+def own_machine(config: Config, out: Path) -> OwnMachine:
+    """Load this machine's membership record from the run folder, or create a new one."""
     before = next((each for each in read_machines(out) if each.here), None)
     if before is None:
         before = MembershipRecord(
-            name=socket.gethostname().partition(".")[0], id=prefix + secrets.token_hex(6)
+            name=socket.gethostname().partition(".")[0], id=secrets.token_hex(6)
         )
     name = config.runtime.machine or before.name
     return OwnMachine(replace(before, name=name, arguments=[*config.script.arguments]))

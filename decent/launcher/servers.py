@@ -8,8 +8,9 @@ are sent in a short form (see `short_status`).
 Large texts that rarely change are *documents*. They are stored under their digest, and only read on
 request.
 
-Messages and documents are encrypted with the run's token, because a relay belongs to anybody. Each
-message says its protocol. Of one with another protocol, the owner gets only the sender's terms.
+Messages and documents are encrypted with the run's token, because a relay belongs to anybody, and
+with the key of `keyring`. Each message says its protocol. Of one with another protocol, the owner
+gets only the sender's terms.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from decent.launcher.other_versions import (
     versions_in_message,
 )
 from decent.system import terminal
+from decent.transport.keyring import Handover, Keyring
 from decent.transport.rendezvous_server import (
     ANSWER_S,
     STATUS,
@@ -99,7 +101,9 @@ class ServerConnection:
     is_used: bool = False
     """whether it carries messages; another link may lead to the same server"""
     refused: bool = False
-    """whether the run has another token there"""
+    """whether the run has another token there, or a key that this machine lacks"""
+    handover: int = 0
+    """the number of the `Handover` with which this machine's messages were sent there"""
     occupied_s: float = 0.0
     """since when another machine has one of our workers there; 0 if none has"""
     run: str = ""
@@ -159,6 +163,7 @@ class RendezvousConnections:
         """the documents to upload, by digest"""
         self.is_calm = False
         """whether to ask the first server as rarely as the others, unless there is news for it"""
+        self.keys = Keyring()
         self._name = name
         self._token = token
         sealed = seal_short(os.fsencode(location), name, token) if location else b""
@@ -279,7 +284,13 @@ class RendezvousConnections:
     def _exchange_texts(self, link: ServerConnection, leaving: Leaving) -> Response | None:
         files = self.files
         status = self.status
+        handover = self.keys.handover
+        if link.handover != handover.number:
+            link.handover = handover.number
+            link.reset_sync_state()
         text = "" if files is link.files else self._encrypt_message(files)
+        if text and handover.number:  # readable without the key
+            text = f"{seal(msgspec.json.encode(handover).decode(), self._name, self._token)} {text}"
         request = Request(
             self._name, self.workers, self._location, self.run, text, link.count, leaving
         )
@@ -288,9 +299,9 @@ class RendezvousConnections:
         response = self._send_request(link, request)
         if response is None:
             return None
-        link.refused = response.refused
+        link.refused = response.refused or self.keys.is_shut_out
         link.occupied_s = (link.occupied_s or time.perf_counter()) if response.occupied_by else 0.0
-        if response.refused or response.occupied_by:
+        if link.refused or response.occupied_by:
             return response
         is_replaced = (link.server, link.run) != (response.server, response.run)
         if link.count > response.count or (link.count and is_replaced):
@@ -369,7 +380,7 @@ class RendezvousConnections:
         """Download the text with the hash `digest` from a rendezvous server; None if missing."""
         for link in self.active_links:
             with link.lock:
-                response = self._send_request(link, Request(f"{self._name}/{digest}", (), ""))
+                response = self._send_request(link, Request(self._document_name(digest), (), ""))
             for sealed in response.texts if response else []:
                 text = self._decrypt(sealed)
                 if text is not None and self._document_digest(text) == digest:
@@ -381,13 +392,16 @@ class RendezvousConnections:
         for digest, text in self.documents.copy().items():
             if digest in link.documents:
                 continue
-            request = Request(f"{self._name}/{digest}", (), "document", since=ALL_KNOWN)
+            request = Request(self._document_name(digest), (), "document", since=ALL_KNOWN)
             response = self._send_request(link, request)
             if response is not None and not response.count:
                 request.text = self._encrypt(text)
                 response = self._send_request(link, request)
             if response is not None:
                 link.documents.add(digest)
+
+    def _document_name(self, digest: str) -> str:
+        return f"{self._name}/{digest}.{self.keys.number}"
 
     def _document_digest(self, text: str) -> str:
         return hashlib.sha256(f"{self._token}\n{text}".encode()).hexdigest()[:32]
@@ -405,7 +419,7 @@ class RendezvousConnections:
         if base is None or status is None or base.changing_files != status.changing_files:
             return b""
         packed = short_status.pack(base.sender, status.sender)
-        return b"" if packed is None else seal_short(packed, self._name, self._token)
+        return b"" if packed is None else seal_short(packed, self._name, self._secret)
 
     def _receive(self, link: ServerConnection, response: Response, are_new: bool) -> None:
         """Pass the messages in a response to `on_message`."""
@@ -418,13 +432,17 @@ class RendezvousConnections:
                 kept = {key: each for key, each in bases.items() if each.id != base.id}
                 link.their_bases = kept | {short_status.key_of(base): base}
         for sealed in response.short_statuses:
-            packed = unseal_short(sealed, self._name, self._token) or b""
+            packed = unseal_short(sealed, self._name, self._secret) or b""
             status = short_status.unpack(link.their_bases, packed)
             if status is not None:
                 self._on_message(MachineMessage(status), are_new)
 
     def _decode(self, sealed: str, is_new: bool) -> MachineMessage | None:
         """Decrypt and decode another machine's message."""
+        handover, _, sealed = sealed.rpartition(" ")
+        if copies := unseal(handover, self._name, self._token):
+            with suppress(msgspec.DecodeError):
+                self.keys.receive(msgspec.json.decode(copies, type=Handover))
         text = self._decrypt(sealed) or ""
         heading = read_common_header(text)
         message = None
@@ -464,11 +482,15 @@ class RendezvousConnections:
             remedy = "Install the same version on all machines"
             terminal.print_notice(f"warning: {text}. {remedy}")
 
+    @property
+    def _secret(self) -> str:
+        return self._token + self.keys.key
+
     def _encrypt(self, text: str) -> str:
-        return seal(text, self._name, self._token)
+        return seal(text, self._name, self._secret)
 
     def _decrypt(self, sealed: str) -> str | None:
-        return unseal(sealed, self._name, self._token)
+        return unseal(sealed, self._name, self._secret)
 
 
 def accepts_connections(place: Place) -> bool:

@@ -91,6 +91,8 @@ class CurveEncryption:
         self._requests: list[tuple[float, list[bytes]]] = []  # unanswered, with their arrival time
         self._retried_s = 0.0
         self._zap: zmq.Socket[bytes]
+        self.bans = Counter[int]()
+        """how often each worker was banned; a message has the count from its handshake"""
 
     def secure_listener(self, router: zmq.Socket[bytes], poller: zmq.Poller) -> None:
         """Check the keys of all that connect to `router`. Call it before the router is bound."""
@@ -128,7 +130,7 @@ class CurveEncryption:
             public = z85.encode(key).decode()
             worker = self._owner_of(public)
             if worker is not None:
-                answer = [ACCEPTED, b"", b"%d" % worker, b""]
+                answer = [ACCEPTED, b"", b"%d %d" % (worker, self.bans[worker]), b""]
             elif now_s < since_s + self._patience_s:
                 self._requests.append((since_s, request))
                 continue

@@ -161,6 +161,14 @@ class ZeroMQ:
                 self.poller.unregister(dealer)
                 dealer.close(linger=0)
 
+    def ban(self, peer: int) -> None:
+        """Never use the present connections of `peer` again, even if another gets its number."""
+        self.hang_up(peer)
+        for control in (False, True):
+            self._routes.pop((peer, control), None)
+        if self._curve is not None:
+            self._curve.bans[peer] += 1
+
     def has_connected(self, peer: int) -> bool:
         """Return whether the address of `peer` has accepted our connection."""
         return peer in self._endpoints and self._handshakes.has_connected(peer)
@@ -226,7 +234,11 @@ class ZeroMQ:
         """Yield the messages that have arrived, up to `at_most` from each connection. Heartbeat
         connections come first."""
         for frames in receive_messages(self._router, at_most):
-            owner = int(frames[-1].get("User-Id")) if self._curve is not None else None
+            owner = None
+            if self._curve is not None:
+                owner, bans = map(int, str(frames[-1].get("User-Id")).split())
+                if bans < self._curve.bans[owner]:
+                    continue
             yield ReceivedMessage(
                 None, frames[0].bytes, frame_contents(frames[1:]), owner, frames[-1]
             )

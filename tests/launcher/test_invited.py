@@ -17,13 +17,14 @@ from decent import observe
 from decent.errors import ConfigError, RuntimeFault
 from decent.files.machines import read_machines
 from decent.inputs.script import Script
-from decent.launcher.friends import join, removal
+from decent.launcher.friends import folders, join, removal
 from decent.launcher.friends.entrance import ReachableRendezvous
 from decent.launcher.friends.invitation import InvitationCode, OfferedRun
 from decent.launcher.friends.invited import Participant
-from decent.launcher.machine import places
+from decent.launcher.machine.decisions import MachineLifecycle
 from decent.launcher.rendezvous import RendezvousAddress
 from decent.observe.audit.render import audit_run
+from decent.transport.keyring import Keyring
 from decent.transport.local_network import LocalNetwork
 from decent.transport.rendezvous_server import RendezvousServer
 from launcher.averaging import config_with, until
@@ -130,7 +131,7 @@ class Run:
         self.config = config_with(averaging, 1 + places, **settings).running(script)
         self._offer = msgspec.structs.replace(OfferedRun.of(self.config), has_relay=True)
 
-    def start(self, name: str, wait_for: int = 0) -> Machine:
+    def start(self, name: str, wait_for: int = 0, code: InvitationCode | None = None) -> Machine:
         machine = Machine(self.home / name)
         runtime = msgspec.structs.replace(self.config.runtime, machine=name)
         config = msgspec.structs.replace(self.config, runtime=runtime)
@@ -138,7 +139,8 @@ class Run:
         def take_part() -> Any:
             with closing(ReachableRendezvous(self.code.token)) as entrance:
                 arguments = config.script.arguments
-                parts = self.code, self._offer, entrance, LocalNetwork([]), arguments
+                keys = folders.read_keyring(machine.folder, code or self.code)
+                parts = self.code, keys, self._offer, entrance, LocalNetwork([]), arguments
                 taking_part = Participant(*parts, invites=name == "a", wait_for=wait_for)
                 return taking_part.launch(config, machine.folder, on_status=machine.on_status)
 
@@ -211,13 +213,13 @@ def test_a_killed_machine_continues_from_its_latest_checkpoint(run: Run) -> None
     a.trains(100)
     a.kill()
     with pytest.raises(join.NobodyThere, match="a has its newest model"):
-        join.find_run(run.code, LocalNetwork([]))
+        join.find_run(run.code, Keyring(), LocalNetwork([]))
     a = run.start("a")
     run.merge(a)
     assert a.beginning[0] >= 50
     assert not [*a.folder.glob("workers/0/checkpoints/*")]
     with pytest.raises(RuntimeFault, match="has ended, and a received the merged model"):
-        join.find_run(run.code, LocalNetwork([]))
+        join.find_run(run.code, Keyring(), LocalNetwork([]))
 
 
 def test_a_state_that_cannot_be_stored_does_not_end_the_training(run: Run) -> None:
@@ -247,18 +249,43 @@ def test_places_are_limited_and_a_machine_can_be_removed(run: Run) -> None:
         c.future.result(PATIENCE_S)
     with pytest.raises(RuntimeFault, match="has removed this machine"):
         run.start("c").future.result(PATIENCE_S)
-    d = run.start("d")
+    d = run.start("d", code=folders.read_invitation_code(b.folder))
     run.merge(a, b, d)
     states = {each.name: each.state for each in read_machines(b.folder)}
     assert states == {"a": "done", "b": "done", "c": "removed", "d": "done"}
 
 
+@pytest.mark.long
+def test_after_a_removal_only_friends_return_with_the_old_invitation(run: Run) -> None:
+    """c takes a break meanwhile, and returns when the machine that has invited is off."""
+    run.configure("all", places=3)
+    a, b, c, d = run.start("a", wait_for=3), *map(run.start, "bcd")
+    for each in (b, c, d):
+        each.trains(1)
+    c.stop()
+    removal.ask_to_remove(a.folder, "d")
+    with pytest.raises(RuntimeFault, match="has removed this machine"):
+        d.future.result(PATIENCE_S)
+    until(lambda: "removed" in [each.state for each in read_machines(b.folder)], "b knows it")
+    a.stop()
+    for folder in (d.folder, None):
+        with pytest.raises(RuntimeFault, match="no longer valid"):
+            join.find_run(run.code, folders.read_keyring(folder, run.code), LocalNetwork([]))
+    with pytest.raises(RuntimeFault, match="has removed this machine"):
+        run.start("e").future.result(PATIENCE_S)
+    assert join.find_run(run.code, folders.read_keyring(c.folder, run.code), LocalNetwork([])).offer
+    run.merge(b, run.start("c"))
+
+
 def test_a_removed_machine_that_stays_is_ignored(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(places, "is_removed", lambda *machines: False)
+    monkeypatch.setattr(MachineLifecycle, "_is_removed", lambda machine: False)
     a, b = run.start("a", wait_for=1), run.start("b")
     b.trains()
     until(lambda: len(read_machines(a.folder)) == 2, "the machine is known")
     removal.ask_to_remove(a.folder, "b")
+    until(lambda: read_machines(a.folder)[1].state == "removed", "the removal")
+    with pytest.raises(RuntimeFault, match="no longer valid"):
+        join.find_run(run.code, Keyring(), LocalNetwork([]))
     run.merge(a)
     assert "b (worker 1) was removed from the run" in a.outcome["notices"][0]
 

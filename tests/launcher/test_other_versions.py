@@ -27,6 +27,7 @@ from decent.launcher.agreement import LaunchSettings
 from decent.launcher.friends import join
 from decent.launcher.friends.invitation import InvitationCode
 from decent.launcher.servers import MachineMessage, RendezvousConnections
+from decent.transport.keyring import Keyring
 from decent.transport.local_network import LocalNetwork
 from decent.transport.rendezvous_server import RendezvousServer, Request, Response
 from decent.transport.sealing import seal, unseal
@@ -201,7 +202,9 @@ def test_no_warning_comes_before_or_after_the_error(
 
 
 def find_run(server: RendezvousServer) -> join.FoundRun:
-    return join.find_run(InvitationCode((f"{HOST}:{server.port}",), "run", TOKEN), LocalNetwork([]))
+    return join.find_run(
+        InvitationCode((f"{HOST}:{server.port}",), "run", TOKEN), Keyring(), LocalNetwork([])
+    )
 
 
 @pytest.mark.parametrize(("version", "here"), [(EARLIER, "newer"), (LATER, "older")], ids=str)

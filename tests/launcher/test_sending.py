@@ -22,6 +22,7 @@ from decent.launcher.friends.invitation import InvitationCode, OfferedRun
 from decent.launcher.friends.upload import DataFileServer
 from decent.system.sockets import LOOPBACK
 from decent.transport import bulk
+from decent.transport.keyring import Keyring
 from decent.transport.relay import Relay
 
 CODE = InvitationCode((), "run", "secret")
@@ -78,6 +79,7 @@ class Homes:
         self.link = Link(port)
         self._port = port
         self.friend.mkdir()
+        self.keys = Keyring()
         for name, content in FILES.items():
             (self.home / name).parent.mkdir(parents=True, exist_ok=True)
             (self.home / name).write_bytes(content)
@@ -93,7 +95,7 @@ class Homes:
         getting = DataDownload(
             listed.shipments, listed.digest, self.received, self.friend / "state"
         )
-        with closing(DataFileServer(listed, CODE)) as serving:
+        with closing(DataFileServer(listed, CODE, self.keys)) as serving:
             serving.register_at_relays([(LOOPBACK, self._port)])
             getting.run(code, [self.link.listener.getsockname()], lambda text: None)
         return getting.received
@@ -174,6 +176,20 @@ def test_a_stranger_gets_nothing(homes: Homes, monkeypatch: pytest.MonkeyPatch) 
     with pytest.raises(RuntimeFault, match="does not answer"):
         homes.send(code=InvitationCode((), "run", "a guess"))
     assert not contents_of(homes.friend)
+
+
+def test_an_invitation_from_before_a_removal_gets_nothing(
+    homes: Homes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    homes.keys.renew([])
+    patience_s = download.PATIENCE_S
+    monkeypatch.setattr(download, "PATIENCE_S", 0.1)
+    with pytest.raises(RuntimeFault, match="does not answer"):
+        homes.send()
+    assert not contents_of(homes.friend)
+    monkeypatch.setattr(download, "PATIENCE_S", patience_s)
+    homes.send(code=msgspec.structs.replace(CODE, key=homes.keys.key))
+    homes.check_same()
 
 
 def test_a_small_disk_is_refused_at_once(homes: Homes) -> None:

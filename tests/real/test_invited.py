@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import signal
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 
 from decent.files.run_folder import RunFolder
+from decent.launcher.friends.invitation import InvitationCode
 from decent.launcher.rendezvous import RendezvousAddress
 from decent.transport.rendezvous_server import RendezvousServer
 from real.runs import Command, Project, Run, send, wait_until
@@ -83,3 +84,81 @@ def test_a_laptop_that_has_slept_and_wakes_first_does_not_set_the_run_back(
     [kept] = laptop.files.earlier.iterdir()
     assert f"is kept in {kept.relative_to(project.folder)}" in friend.output
     assert len([*RunFolder(kept).worker(1).checkpoints.glob("*.xxh3")]) == 2
+
+
+READS_DATA = """
+import pathlib, time, torch, decent
+
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
+with decent.Gossip(model, optimizer) as gossip:
+    print("reads", pathlib.Path("data/rows.txt").read_text(), flush=True)
+    while True:
+        model.weight.sum().backward()
+        optimizer.step()
+        gossip.step()
+        time.sleep(0.05)
+"""
+
+
+def test_a_removed_machine_stays_out(project: Project, place: RendezvousAddress) -> None:
+    """The inviter restarts with another model, while a friend who was not removed takes a break."""
+    project.write(READS_DATA)
+    (project.folder / "data").mkdir()
+    (project.folder / "data/rows.txt").write_text("the rows")
+    commands: list[Command] = []
+
+    def start(home: str, *words: str) -> Command:
+        (project.folder / home).mkdir(exist_ok=True)
+        commands.append(Command(words, project.folder / home, project.folder / f"{len(commands)}"))
+        return commands[-1]
+
+    def shows(command: Command, text: str) -> Command:
+        wait_until(
+            lambda: text in command.output or command.process.poll() is not None, project.describe
+        )
+        assert text in command.output
+        return command
+
+    def invite() -> Command:
+        options = "--invite", "3", "--rendezvous", place.host_and_port, "--send", "data"
+        return shows(start("", "launch", *options, "train.py"), "They have to reach")
+
+    def join(home: str, code: str) -> Command:
+        return start(home, "join", code, "--yes", "--name", home.rpartition("/")[2])
+
+    def check_refused() -> None:
+        for home in ("homes/attic", "homes/cellar"):
+            assert shows(join(home, old), "no longer valid").process.wait() == 1
+        assert not [*(project.folder / "homes/cellar").iterdir()]
+
+    (project.folder / "homes").mkdir()
+    with ExitStack() as stack:
+        stack.callback(RendezvousServer(place.host, place.port, "the secret of a test").close)
+        stack.callback(lambda: [each.kill() for each in commands])
+        first = invite()
+        old = first.output.partition("decent join ")[2].split()[0]
+        friend, attic = join("homes/friend", old), join("homes/attic", old)
+        for each in (friend, attic):
+            shows(each, "reads the rows")
+        friend.press_ctrl_c()
+        friend.process.wait()
+        shows(start("", "invite", "--remove", "attic"), "is removed")
+        assert shows(attic, "has removed this machine").process.wait() == 1
+        check_refused()
+        meeting = "--rendezvous", f"{place.host_and_port}/{InvitationCode.parse(old).name}"
+        for numbers in ((), ("--place", "3", "-n", "4")):
+            worker = start("", "worker", *numbers, *meeting, "train.py")
+            assert shows(worker, "another token").process.wait() == 2
+
+        first.press_ctrl_c()
+        first.process.wait()
+        project.write(READS_DATA.replace("Linear(1, 1)", "Linear(2, 1)"))
+        first = shows(invite(), "A new run begins")
+        wait_until(
+            lambda: "decent join" in first.output.partition("A new run")[2], project.describe
+        )
+        check_refused()
+        shows(join("homes/friend", old), "reads the rows")
+        new = shows(start("homes/friend", "invite"), "decent join").output.split()[2]
+        shows(join("homes/newcomer", new), "reads the rows")

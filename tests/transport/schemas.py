@@ -24,6 +24,7 @@ from decent.launcher.sites.checks import Site
 from decent.runtime.shared.endpoints import Endpoint
 from decent.runtime.training_process import schedulers
 from decent.runtime.training_process.common_start import FirstModel
+from decent.transport.keyring import Handover
 from decent.transport.local_network import Announcement
 from decent.transport.rendezvous_server import Request, Response
 from decent.worker.wire import frames, messages
@@ -47,6 +48,7 @@ OF_MACHINES = [
     invitation.InvitationCode,
     invitation.OfferedRun,
     Announcement,
+    Handover,
 ]
 OF_MACHINES += [data.DataFile, upload.FileRequest]
 

@@ -108,6 +108,19 @@ def test_a_known_key_is_accepted(make: Make, address: str) -> None:
     assert seen.refusals == {low: [], high: []}
 
 
+def test_a_banned_connection_is_not_that_of_the_next_worker_with_its_number(make: Make) -> None:
+    low, banned = make(0, RUN[0]), make(1, RUN[1])
+    seen = Seen(low, banned)
+    banned.dial(0, low.address, RUN[0].public)
+    assert banned.send(0, [b"before"])
+    low.remember_route(1, seen.arrival(low).route)
+    low.ban(1)
+    assert not low.send(1, [b"model"])
+    assert banned.send(0, [b"after"])
+    seen.others_come_in(low, make)
+    assert seen.arrivals[low] == []
+
+
 def test_frames_up_to_the_largest_size_pass(make: Make) -> None:
     low, high = make(0, RUN[0]), make(1, RUN[1])
     seen = Seen(low, high)

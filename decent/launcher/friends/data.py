@@ -28,7 +28,7 @@ CHECKED_BY_NAMES = (*SETTINGS, ".sh", ".env")
 CODE = ".py", ".pyc", ".pyw", ".so", ".pyd"
 """Such files are never data: a friend has to see them before they can be imported."""
 _RUN = RunFolder(Path())
-KEYS_OF_RUNS = _RUN.invitation.name, _RUN.relays.name, _RUN.secret.name
+KEYS_OF_RUNS = _RUN.invitation.name, _RUN.relays.name, _RUN.secret.name, _RUN.keyring.name
 NOT_ON_WINDOWS = re.compile(
     r'.*[<>:"|?*].*|.*[. ]|(?:con|prn|aux|nul|conin\$|conout\$|(?:com|lpt)[0-9¹²³]) *(?:\..*)?',
     re.IGNORECASE,

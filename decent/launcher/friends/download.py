@@ -117,7 +117,7 @@ class DataDownload:
             connection = relay.connect(next(places), code.token, f"{relay_name(code)}/0")
             if connection is not None:
                 with connection, suppress(_ConnectionLost):
-                    self._receive_missing_files(_DownloadSession(connection, code.token))
+                    self._receive_missing_files(_DownloadSession(connection, code.token + code.key))
             if before != (self._done, self.received):
                 heard_s = time.perf_counter()
             if self._left is None or self._left:

@@ -21,6 +21,7 @@ from decent.launcher.agreement import LaunchSettings
 from decent.launcher.friends.invitation import InvitationCode, OfferedRun
 from decent.launcher.resume import config_changes, read_unfinished_run, with_stored_defaults
 from decent.system.files import belongs_to_user
+from decent.transport.keyring import Keyring
 
 PATTERNS = "runs/*/", "*/", ""
 """where run folders are looked for"""
@@ -45,6 +46,19 @@ def read_invitation_code(folder: Path) -> InvitationCode | None:
     with suppress(OSError, ValueError, InputError):
         return InvitationCode.parse(RunFolder(folder).invitation.read_text("utf-8"))
     return None
+
+
+def read_keyring(folder: Path | None, code: InvitationCode) -> Keyring:
+    """Return the keyring in `folder` or else a new one, with the key of `code` if that is newer."""
+    keys = Keyring()
+    if (
+        folder is not None
+        and (stored := read_invitation_code(folder))
+        and stored.token == code.token
+    ):
+        with suppress(OSError, InputError):
+            keys = read_json(RunFolder(folder).keyring, Keyring)
+    return replace(keys, key=max(keys.key, code.key), newest=0)
 
 
 def own_machine(folder: Path) -> MembershipRecord | None:

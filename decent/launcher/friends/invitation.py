@@ -16,7 +16,7 @@ import sys
 import zlib
 from collections.abc import Container, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 from msgspec.structs import replace
@@ -58,7 +58,7 @@ NAMES = (*PATHS, "script.module", "script.command", *(f"{table}.name" for table 
 FOR_TRAINING = {"torch", "transformers", "accelerate", "lightning", "pytorch-lightning"}
 
 
-class InvitationCode(msgspec.Struct, frozen=True, array_like=True):
+class InvitationCode(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """An invitation code: the rendezvous addresses, name and secret token of a run.
 
     The addresses are HOST:PORT, in the order in which they are tried.
@@ -67,6 +67,8 @@ class InvitationCode(msgspec.Struct, frozen=True, array_like=True):
     addresses: tuple[str, ...]
     name: str
     token: str
+    key: Annotated[str, msgspec.Meta(pattern="^([0-9]{6}.*)?$")] = ""
+    """the further secret of a run from which a machine was removed (see `transport.keyring`)"""
 
     @property
     def run(self) -> str:

@@ -5,11 +5,8 @@ It publishes the offer, keeps the invitation up to date, and finds the rendezvou
 
 from __future__ import annotations
 
-import hashlib
 import secrets
-import socket
 import time
-import uuid
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
@@ -41,6 +38,7 @@ from decent.launcher.rendezvous import outer_address
 from decent.launcher.servers import Place, parse_valid_addresses
 from decent.system.sockets import LOOPBACK
 from decent.transport.configured import split_announced
+from decent.transport.keyring import Keyring
 from decent.transport.local_network import LocalNetwork
 
 MOST_ADDRESSES = 10
@@ -56,6 +54,7 @@ class Participant:
     """
 
     code: InvitationCode
+    keys: Keyring
     offer: OfferedRun
     entrance: ReachableRendezvous
     network: LocalNetwork
@@ -76,11 +75,12 @@ class Participant:
     @property
     def invitation_code(self) -> InvitationCode:
         """The invitation code with which others join through this machine."""
+        code = replace(self.code, key=self.keys.key)
         if self.offer.has_relay:
-            return self.code
+            return code
         others = () if self.invites else self.code.addresses
         addresses = [*dict.fromkeys([*self.entrance.addresses, *others])]
-        return replace(self.code, addresses=tuple(addresses[:MOST_ADDRESSES]))
+        return replace(code, addresses=tuple(addresses[:MOST_ADDRESSES]))
 
     def launch(
         self, config: Config, out: Path, *, on_status: supervisor.OnStatus = lambda statuses: None
@@ -94,7 +94,7 @@ class Participant:
         with folder_lock(out), ExitStack() as stack:
             if self.earlier is not None:
                 folders.copy_checkpoints(self.earlier, out)
-            own = driver.own_machine(config, out, f"{_machine_tag(self.code)}-")
+            own = driver.own_machine(config, out)
             if self.invites:
                 own.member.workers = [*range(self.offer.workers)]
             stored = driver.read_models(config, out, own.member.workers)
@@ -106,7 +106,7 @@ class Participant:
             stack.callback(connection.mirror.close, "free")
             if self.offering is not None:
                 stack.callback(self.offering.close)
-                self.offering.open(self.code, out)
+                self.offering.open(self.code, self.keys, out)
             connection.open()
             return driver.MachineDriver(
                 self._make_machine_setup(config), config, out, stored, connection, on_status
@@ -160,7 +160,8 @@ class _Connection:
         code = participant.code
         unpublished = [self._files.worker(0).checkpoint_list.name]  # each machine resumes alone
         self.mirror = RunFolderMirror(code.name, code.token, out, own, roster, True, unpublished)
-        self._removals = MachineRemovals(out, self._own, roster)
+        self.mirror.servers.keys = participant.keys
+        self._removals = MachineRemovals(out, self._own, roster, participant.keys)
 
     def open(self) -> None:
         """Publish the run's source files, and start syncing with all known rendezvous servers."""
@@ -194,6 +195,8 @@ class _Connection:
 
     def poll(self, is_starting: bool) -> None:
         participant = self._participant
+        with self.mirror.lock:
+            self._removals.poll()
         self._own.addresses = participant.entrance.addresses
         self._own.forwards_port = participant.entrance.mapping is not None
         if str(participant.invitation_code) != self._line:  # the router's address may change
@@ -204,8 +207,6 @@ class _Connection:
         if participant.offering is not None:
             self._publish_sources_when_ready(participant.offering)
         self._reception.poll(participant.invitation_code)
-        with self.mirror.lock:
-            self._removals.poll()
 
     def on_workers_reserved(self) -> SettingsMatchCheck:
         participant = self._participant
@@ -228,9 +229,3 @@ class _Connection:
         if participant.entrance.outer_port:  # the server has it, and relays for the workers
             config = with_announced(config, split_announced(config.runtime.announce)[0])
         return with_reachable_host(config, participant.interface, other)
-
-
-def _machine_tag(code: InvitationCode) -> str:
-    """Return an anonymous id of this computer, which is the same in all its folders of one run."""
-    computer = f"{code.token} {socket.gethostname()} {uuid.getnode()}"
-    return hashlib.sha256(computer.encode()).hexdigest()[:8]

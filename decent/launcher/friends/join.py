@@ -26,6 +26,7 @@ from decent.launcher.servers import (
     RendezvousConnections,
     parse_valid_addresses,
 )
+from decent.transport.keyring import Keyring
 from decent.transport.local_network import LocalNetwork
 from decent.transport.versions import PROTOCOL
 
@@ -60,6 +61,7 @@ class HasSuccessor(Exception):
 
 def find_run(
     code: InvitationCode,
+    keys: Keyring,
     network: LocalNetwork,
     known: Sequence[MembershipRecord] = (),
     tell: Callable[[str], None] = lambda text: None,
@@ -67,11 +69,12 @@ def find_run(
     """Locate the run of an invitation `code`, and fetch its settings and source files.
 
     It tries the code's addresses, the local `network`, and the machines that are `known` from an
-    earlier join. The callback `tell` shows the progress.
-    Raises NobodyThere; HasSuccessor; RuntimeFault if the run has ended; ConfigError if it has
-    another version of decent.
+    earlier join. The callback `tell` shows the progress. The `keys` get the run's newest key.
+    Raises NobodyThere; HasSuccessor; RuntimeFault if the run has ended or the invitation is no
+    longer valid; ConfigError if it has another version of decent.
     """
     search = _RunSearch(code, network, known)
+    search.servers.keys = keys
     with closing(search.servers):
         return search.run(tell)
 
@@ -123,6 +126,11 @@ class _RunSearch:
             if self.servers.active_links and not has_server:
                 has_server = True
                 end_s = time.perf_counter() + SEARCH_S
+            if self.servers.keys.is_shut_out:
+                raise RuntimeFault(
+                    "this invitation is no longer valid, because a machine was removed from the "
+                    "run. Ask for a new one, which `decent invite` prints"
+                )
             self._check_for_successor()
             starting = self._starting_inviter()
             found = None if starting else self._read_run()

@@ -24,6 +24,7 @@ from decent.launcher.friends.upload import DataFileServer
 from decent.launcher.servers import Place
 from decent.runtime.shared.project import package_of_file, source_file_of
 from decent.system import shell, terminal
+from decent.transport.keyring import Keyring
 
 OBSERVE_S = 40.0
 """how long the offer waits for a script that starts slowly. It has read its settings by then"""
@@ -64,7 +65,7 @@ class OfferedRunBuilder:
                 return [name for name in before if now.get(name) != before[name]]
         return []
 
-    def open(self, code: InvitationCode, out: Path) -> None:
+    def open(self, code: InvitationCode, keys: Keyring, out: Path) -> None:
         """Start serving the data and, if the script is new or edited, recording what it opens."""
         self._files = files = RunFolder(out)
         is_known = files.offer.exists() and files.worker(0).opened.exists()
@@ -72,7 +73,7 @@ class OfferedRunBuilder:
             write_atomic(files.worker(0).opened, b"")
             self._due_s = time.perf_counter() + OBSERVE_S
         if self.data.files:
-            self._upload = DataFileServer(self.data, code)
+            self._upload = DataFileServer(self.data, code, keys)
 
     def close(self) -> None:
         if self._upload is not None:

@@ -26,6 +26,7 @@ from decent.launcher.friends.invitation import InvitationCode
 from decent.launcher.servers import Place
 from decent.system.sockets import LOOPBACK
 from decent.transport import bulk, tcp
+from decent.transport.keyring import Keyring
 from decent.transport.tunnels import Tunnels
 
 CHANGED = 2**64 - 1
@@ -50,9 +51,10 @@ def relay_name(code: InvitationCode) -> str:
 
 
 class DataFileServer:
-    """Serves the data files to machines that have the invitation `code`, until `close`."""
+    """Serves the data files to machines that have the `code` and the run's key, until `close`."""
 
-    def __init__(self, data: OutgoingFiles, code: InvitationCode) -> None:
+    def __init__(self, data: OutgoingFiles, code: InvitationCode, keys: Keyring) -> None:
+        self._keys = keys
         self._data = data
         self._code = code
         self._listener = socket.create_server((LOOPBACK, 0))
@@ -85,7 +87,7 @@ class DataFileServer:
         with suppress(OSError, IndexError, msgspec.DecodeError), connection:
             tcp.keep_alive(connection)
             connection.settimeout(SILENT_S)
-            records = bulk.EncryptedRecordSocket(connection, self._code.token)
+            records = bulk.EncryptedRecordSocket(connection, self._code.token + self._keys.key)
             writer = bulk.Writer(records)
             while True:
                 request = msgspec.msgpack.decode(records.receive(), type=list[FileRequest])

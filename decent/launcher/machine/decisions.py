@@ -135,7 +135,7 @@ class MachineLifecycle:
             self._actions.append(PrintNotice(wait.text))
 
     def _is_removed(self) -> bool:
-        return places.is_removed(self.own.member, self.roster.others, self.roster.removed)
+        return self.own.member.id in self.roster.removed
 
     def _check_not_removed(self) -> None:
         if self._is_removed():

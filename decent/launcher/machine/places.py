@@ -136,21 +136,3 @@ def unique_name(name: str, others: Sequence[MembershipRecord]) -> str:
     taken = {each.name for each in others if each.workers}
     numbered = (f"{name[: NAME_LENGTH - 4]}-{number}" for number in range(2, len(taken) + 2))
     return next(each for each in (name, *numbered) if each not in taken)
-
-
-def is_removed(
-    own: MembershipRecord, others: Sequence[MembershipRecord], removed: set[str]
-) -> bool:
-    """Return whether the machine `own` was removed from the run.
-
-    A removal also covers new run folders on the same computer, unless that is the inviter's.
-    """
-    if own.id in removed:
-        return True
-    inviters = [each.id for each in (own, *others) if 0 in each.workers]
-    computers = {*map(_computer_id, removed)} - {*map(_computer_id, inviters)}
-    return not own.visits and _computer_id(own.id) in computers
-
-
-def _computer_id(id: str) -> str:
-    return id.partition("-")[0]

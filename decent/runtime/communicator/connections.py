@@ -176,6 +176,7 @@ class Connections:
         self.removed.discard(peer)
         if endpoint.removed:
             self.removed.add(peer)
+            self._sockets.ban(peer)
         return endpoint
 
     def _give_up_if_gone(self, worker: Worker, peer: Peer) -> bool:
