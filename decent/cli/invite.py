@@ -115,6 +115,7 @@ class InviteOptions:
     wait_for: int = 0
     maps_port: bool = False
     data: Sequence[Path] = ()
+    send_arguments: bool = False
 
 
 def launch_with_invitation(
@@ -130,13 +131,17 @@ def launch_with_invitation(
     from decent.launcher.friends.data import OutgoingFiles
     from decent.launcher.friends.invitation import OfferedRun
     from decent.launcher.friends.offering import OfferedRunBuilder
+    from decent.launcher.sites.private import split_arguments
 
+    config = run.configuration_of(target, own, script)
+    script, kept = split_arguments(script, config, invite.send_arguments)
     workers = run.with_default_workers(target, own, script).workers or 1
     terms = OfferedRun(
         min_workers=own.min_workers or 1,
         workers=workers,
         wait_for=invite.wait_for,
         is_open=invite.places is None,
+        keeps_arguments=kept > 0,
         has_relay=bool(invite.rendezvous),
     )
     least = own.min_workers or workers
@@ -144,7 +149,8 @@ def launch_with_invitation(
     if terms.is_open:
         own = run.with_method_that_grows(target, own, script)
     new = run.plan_to_join(target, own, script, range(workers))
-    data = OutgoingFiles(invite.data, new.config.script.arguments)
+    sent = new.config.script.arguments[: -kept or None]
+    data = OutgoingFiles(invite.data, sent)
     if terms.is_open and not new.config.can_grow:
         raise ConfigError(
             "--invite any needs a run that can grow: gossip, on its default graph",
@@ -152,7 +158,7 @@ def launch_with_invitation(
         )
     check_gpus(new.config)
     plan = _resume_if_unfinished(new)
-    offering = OfferedRunBuilder(plan.config, data, terms)
+    offering = OfferedRunBuilder(plan.config, data, terms, sent)
     changed = offering.changed_files(plan.out) if plan.out and plan.resumes else []
     if changed:
         text = f"Changed since it stopped: {_list_names(changed)}. It continues if the model fits."
@@ -171,7 +177,7 @@ def launch_with_invitation(
             f"undo the change and add -o {plan.out}\n",
             err=True,
         )
-    offering = OfferedRunBuilder(new.config, data, terms)
+    offering = OfferedRunBuilder(new.config, data, terms, sent)
     return _run_as_inviter(
         invite, new, own, successors.code_for_next_run(code), offering, command, plan.out
     )
@@ -201,9 +207,8 @@ def _run_as_inviter(
         return ["decent", "launch", *([] if own.out else ["-o", str(folder)]), *command]
 
     def on_complete(offer: OfferedRun) -> None:
-        is_private = plan.config.work.data == "private"
-        _print_files(offer, offering.data, plan.config.script.arguments, is_private)
-        _print_invitation(participant, is_private)
+        _print_files(offer, offering.data, offering.arguments)
+        _print_invitation(participant, plan.config.work.data == "private")
 
     with stop_signals_as_interrupts(), ExitStack() as stack:
         port = next((port for _, port in reversed(parse_valid_addresses(code.addresses))), None)
@@ -215,7 +220,7 @@ def _run_as_inviter(
             offering.offer,
             entrance,
             stack.enter_context(closing(LocalNetwork(local_hosts()))),
-            with_forward_slashes(plan.config.script.arguments),
+            with_forward_slashes(offering.arguments),
             invites=True,
             wait_for=invite.wait_for,
             offering=offering,
@@ -310,9 +315,7 @@ def outermost_paths(paths: Sequence[str]) -> list[str]:
     return [path for path in paths if folders.isdisjoint(Path(path).parents)]
 
 
-def _print_files(
-    offer: OfferedRun, data: OutgoingFiles, arguments: Sequence[str], is_private: bool
-) -> None:
+def _print_files(offer: OfferedRun, data: OutgoingFiles, arguments: Sequence[str]) -> None:
     """Print which source files and data the joining machines receive, and which they do not."""
     from decent.inputs import credentials
     from decent.system import shell
@@ -333,8 +336,10 @@ def _print_files(
         needed = outermost_paths(unsent)
         words = [word for path in needed[:MOST_NAMES] for word in ("--send", path)]
         lines.append(f"Others do not receive {_list_names(needed)}.")
-        if not is_private:
-            lines.append(f"  To send what they need, add: {make_printable(shell.quote(*words))}")
+        named = "--send FILE" if offer.is_private else make_printable(shell.quote(*words))
+        lines.append(f"  To send what they need, add: {named}")
+    if offer.keeps_arguments and not arguments:
+        lines.append("Others do not receive the script's arguments, without --send-arguments.")
     for path in paths:
         if path not in unsent:
             lines.append(

@@ -126,6 +126,11 @@ def join(
         parsed = structs.replace(parsed, key=keys.key)
         if arguments and not found.offer.has_script:
             raise click.UsageError("this run has no script that takes arguments")
+        if found.offer.keeps_arguments and not arguments and "--" not in again:
+            raise ConfigError(
+                "the inviting site's script has arguments that are not sent, and yours has none",
+                remedy="ask which you need: decent join CODE -- ARGUMENTS. For none, end with --",
+            )
         workplace = GuestFolders(parsed, found, arguments)
         readiness = Readiness(found.offer, [*found.terms.arguments, *arguments])
         environment = _ask_for_consent(
@@ -337,6 +342,8 @@ def _ask_for_consent(
         click.echo(f"\nAll of it is in {workplace.sources}", err=True)
     if found.terms.settings.get("work.data") == "private":
         click.echo(PRIVATE_RUN, err=True)
+    if offer.keeps_arguments:
+        click.echo("The inviting site keeps arguments to itself. Compare yours with it.", err=True)
     _show_downloads(workplace, environment)
     if environment is not None:
         needs = structs.replace(needs, libraries=[each for each in needs.libraries if not each.pin])

@@ -133,6 +133,9 @@ def _count_or_any(ctx: click.Context, option: click.Parameter, text: Any) -> flo
     metavar="PATH",
     help="With --invite: a file or folder of data that the other machines receive. Repeatable.",
 )
+@click.option(
+    "--send-arguments", is_flag=True, help="Send invited sites the script's arguments before --."
+)
 @options.port_mapping
 @options.machine_name
 @options.option_for_setting("runtime.announce", metavar="HOST[:PORT]")
@@ -152,6 +155,7 @@ def launch(
     rendezvous: str | None,
     wait_for: int | None,
     data: tuple[Path, ...],
+    send_arguments: bool,
     maps_port: bool,
     dry_run: bool,
     **given: Any,
@@ -201,8 +205,8 @@ def launch(
         raise click.UsageError(
             "--rendezvous needs --invite or --hosts; `decent worker` also takes it"
         )
-    if (wait_for or data or maps_port or given["machine"]) and not places:
-        raise click.UsageError("--wait, --send, --port-mapping and --name need --invite")
+    if (wait_for or data or send_arguments or maps_port or given["machine"]) and not places:
+        raise click.UsageError("--wait, --send…, --port-mapping and --name need --invite")
     if maps_port and rendezvous:
         raise click.UsageError("--port-mapping is not used with --rendezvous: give only one")
     if (wait_for or 0) > (places or 0):
@@ -221,7 +225,7 @@ def launch(
                     "their number"
                 )
             wait_for = count if wait_for is None else wait_for
-        invite = InviteOptions(count, rendezvous, wait_for or 0, maps_port, data)
+        invite = InviteOptions(count, rendezvous, wait_for or 0, maps_port, data, send_arguments)
         ctx.exit(launch_with_invitation(invite, target, own, script, [*ours, *others]))
     machines = parse_hosts(hosts) if hosts else []
     say = partial(click.echo, err=True)

@@ -204,6 +204,8 @@ class Status(TypedDict, total=False):
     """why a loader of a site has no batch, and the remedy"""
     error: tuple[str, str]
     """type and text of the error that has ended it"""
+    error_class: str
+    """the name of its class, also if it is not one of decent's errors"""
     sooner: SpeedupEstimate
     lost: dict[str, float]
     """a key of `decent.observe.sooner.LIMITS` → the share of the training's time that it costs"""
@@ -293,6 +295,8 @@ class WorkerResult(TypedDict, total=False):
     samples_trained: int
     site_samples: int
     """the size of a site's training set; 0 if that is not known"""
+    has_privacy: bool
+    """`true` under differential privacy: other machines then get no loss and no metric"""
     whole_because: str
     """why the workers have not divided the steps of a script without a Gossip"""
     samples_left_out: SamplesLeftOut

@@ -33,6 +33,7 @@ from decent.files.writing import read_json, write_json
 from decent.inputs import notebook, script
 from decent.inputs.trust import is_import_path
 from decent.launcher.resume import flatten_settings, topology_digest
+from decent.launcher.sites.private import is_private
 from decent.runtime.shared.project import find_modules
 from decent.system import resources, shell
 from decent.transport.versions import OWN, Version, version_mismatch_remedy
@@ -251,6 +252,8 @@ class SettingsMatchCheck:
         self, config: Config, out: Path, here: Sequence[int], is_invited: bool = False
     ) -> None:
         self._terms = LaunchSettings.of(config, here)
+        if not is_invited and is_private(config):  # an invitation has only those to be sent
+            self._terms = msgspec.structs.replace(self._terms, arguments=[])
         self._workers = config.places
         self._files = RunFolder(out)
         self._here = here

@@ -42,6 +42,7 @@ from decent.launcher.machine.setup import MachineSetup
 from decent.launcher.machine.stored import StoredCheckpoints
 from decent.launcher.mirror import RunFolderMirror
 from decent.launcher.resume import RunRecord, read_run_file, with_checkpoints
+from decent.launcher.sites.private import is_private
 from decent.launcher.worker_process import STARTING
 from decent.runtime.shared.checkpoint_files import Checkpoints
 from decent.runtime.shared.endpoints import Endpoint, Endpoints
@@ -81,7 +82,8 @@ def own_machine(config: Config, out: Path) -> OwnMachine:
             name=socket.gethostname().partition(".")[0], id=secrets.token_hex(6)
         )
     name = config.runtime.machine or before.name
-    return OwnMachine(replace(before, name=name, arguments=[*config.script.arguments]))
+    member = replace(before, name=name, arguments=[*config.script.arguments])
+    return OwnMachine(member, is_private(config))
 
 
 def read_models(config: Config, out: Path, workers: Sequence[int]) -> StoredCheckpoints:

@@ -7,6 +7,7 @@ files to the other machines, and writes theirs. It also writes which machines an
 
 from __future__ import annotations
 
+import hashlib
 import socket
 import sys
 import threading
@@ -32,6 +33,7 @@ from decent.launcher.servers import (
     ServerConnection,
     parse_valid_addresses,
 )
+from decent.launcher.sites.private import result_for_others
 from decent.runtime.shared.endpoints import Relays
 from decent.system.resources import machine_tag
 from decent.transport.rendezvous_server import Leaving
@@ -45,9 +47,10 @@ REPORTERS = 2
 def machine_and_folder_id(folder: Path) -> str:
     """Return the string that identifies this machine and run folder at a rendezvous server.
 
-    Host names need not be unique, so there is more of the machine after a `#`.
+    Host names need not be unique, and paths may be private, so a digest follows after a `#`.
     """
-    return f"{socket.gethostname()}:{folder.resolve()}#{machine_tag()}"
+    digest = hashlib.sha256(f"{folder.resolve()!r} {machine_tag()}".encode()).hexdigest()
+    return f"{socket.gethostname()}#{digest[:16]}"
 
 
 class RunFolderMirror:
@@ -116,6 +119,7 @@ class RunFolderMirror:
         if self.own.member.state in ACTIVE:  # an exception has ended the run here
             error = sys.exception()
             why = describe_exception(error) if isinstance(error, Exception) else ""
+            self.own.error_class = self.own.error_class or type(error).__name__
             self.own.end("failed" if why else "stopped", why)
         self.own.member.has_left = True
         self.publish_or_warn(now=True)
@@ -221,8 +225,12 @@ class RunFolderMirror:
             for path in folder.published:
                 found = changing if path in (folder.alive, folder.checkpoint_list) else lasting
                 if path.name not in self._unpublished:
-                    with warn_on_os_error(f"read {self._folder.path}"), suppress(FileNotFoundError):
-                        found[worker][path.name] = path.read_text("utf-8")
+                    unwritten = suppress(FileNotFoundError, ValueError)
+                    with warn_on_os_error(f"read {self._folder.path}"), unwritten:
+                        text = path.read_text("utf-8")
+                        if path == folder.result:
+                            text = result_for_others(text, self.own.is_private)
+                        found[worker][path.name] = text
         return lasting, changing
 
     def _list_relays(self) -> None:

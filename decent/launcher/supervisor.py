@@ -28,6 +28,7 @@ from decent.launcher import secret_arguments
 from decent.launcher.capacity import check_capacity, startup_time_s, warn_of_shared_gpus
 from decent.launcher.resume import RunRecord, check_not_simulated
 from decent.launcher.sites.checks import check_sites, has_training_begun
+from decent.launcher.sites.private import is_private
 from decent.launcher.sites.secret import secret_of_site
 from decent.launcher.worker_process import ENDED, STARTING, UnseenPrograms, WorkerProcess
 from decent.merge import sets
@@ -498,7 +499,10 @@ class Supervisor:
             if process.restarts_left and not reason.final and self._is_past_first_phase(process):
                 event["what"] += f". {NOT_RESTARTED}"
             self.faults.append(event)
-            Endpoints(self.out).publish(process.worker, Endpoint(gone=reason.text))
+            gone = reason.text
+            if self._here and is_private(self.config):
+                gone = process.status.get("error_class", "it has failed")
+            Endpoints(self.out).publish(process.worker, Endpoint(gone=gone))
 
     def _has_ended_for_lack_of_peers(self, process: WorkerProcess) -> bool:
         """Return whether a worker has given up only because all its neighbours had failed."""
@@ -515,7 +519,7 @@ class Supervisor:
         worker = process.worker
         process.limits |= process.status["limits"]
         process.limited_because = process.status["error"][1]
-        for key in ("limits", "error", "own_steps", "steps_before"):
+        for key in ("limits", "error", "error_class", "own_steps", "steps_before"):
             process.status.pop(key, None)  # type: ignore[misc]
         span = self._run.spans.get(worker)
         if process.state not in STARTING or process.rejoining:

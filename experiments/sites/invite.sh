@@ -4,6 +4,8 @@
 python=$1
 shift
 export HOME=$PWD
+arguments=("$@")
+until [[ ${arguments[0]} == *.py ]]; do arguments=("${arguments[@]:1}"); done
 
 # Run decent as this site, with its output in `log` and its exit code in `code`.
 as_site() {
@@ -19,6 +21,7 @@ until invitation=$(grep -soP -m 1 'decent join \K\S+' 0/log); do
     sleep 0.1
 done
 for site in 1 2; do
-    as_site $site join "$invitation" --yes --no-install --no-port-mapping -o run -- --site $site &
+    as_site $site join "$invitation" --yes --no-install --no-port-mapping -o run \
+        -- "${arguments[@]:1}" --site $site &
 done
 wait

@@ -18,6 +18,7 @@ from packaging.requirements import Requirement
 
 from decent import config as configs
 from decent.errors import ConfigError, RuntimeFault
+from decent.launcher.agreement import LaunchSettings
 from decent.launcher.friends import invitation
 from decent.launcher.friends.data import OutgoingFiles
 from decent.launcher.friends.environment import VirtualEnvironment
@@ -182,6 +183,23 @@ def test_a_friend_has_to_name_the_model_and_the_data_to_finetune() -> None:
     with pytest.raises(ConfigError, match=r"model = 'gpt2'.*--set model=PATH$"):
         needs.check([], ["data=mine.jsonl"])
     assert needs.check([], ["data=mine.jsonl", "task.options.model=gpt2"]) == []
+
+
+@pytest.mark.parametrize(
+    ("task", "settings"),
+    [
+        ({"name": "finetune", "options": {"model": "/ward7/base", "data": "ward7.jsonl"}}, []),
+        ({"name": "ridge", "options": {"file": "tables/ward7.csv"}}, ["work.data=private"]),
+    ],
+)
+def test_the_paths_of_a_private_task_stay_and_a_friend_has_to_name_others(
+    task: dict[str, object], settings: list[str]
+) -> None:
+    config = configs.load({"task": task}, settings)
+    received = OfferedRun.unpack(OfferedRun.of(config).pack())
+    assert "ward7" not in repr([received, LaunchSettings.of(config, [0])])
+    with pytest.raises(ConfigError, match=r"has its own .*--set \w+=PATH"):
+        received.requirements.check([], [])
 
 
 @pytest.mark.parametrize(

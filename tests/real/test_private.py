@@ -142,7 +142,7 @@ def test_a_healthy_run_has_no_warning_and_no_word_on_speed(project: Project, loo
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("samples", "classes", "error"),
-    [((80, 80), UNEQUAL, DIFFER), ((80, 5), EQUAL, TOO_FEW)],
+    [((80, 80), UNEQUAL, "the sites' classes differ: number 1 is"), ((80, 5), EQUAL, TOO_FEW)],
     ids=["classes", "batch"],
 )
 def test_invited_sites_all_end_with_the_same_error(
@@ -165,3 +165,5 @@ def test_invited_sites_all_end_with_the_same_error(
         output = " ".join(site.output.split())
         assert "This run is private" in output
         assert output.count(error) == 1
+    assert "'fox'" not in sites[0].output
+    assert "'dog'" not in sites[1].output

@@ -222,7 +222,7 @@ def test_the_network_sees_no_machine_or_folder(
     monkeypatch.setattr(RendezvousClient, "ask", record)
     monkeypatch.setattr(socket, "gethostname", lambda: "annas-laptop")
     monkeypatch.setattr(rendezvous, "ALIVE_S", 0.0)
-    taken = pytest.raises(ConfigError, match=r"runs at annas-laptop:.*tumour-scans")
+    taken = pytest.raises(ConfigError, match=r"runs at annas-laptop\. Give")
     with Rendezvous(place, [0], tmp_path / "tumour-scans", "secret"), taken:
         Rendezvous(place, [0], tmp_path / "other", "secret")
     assert requests

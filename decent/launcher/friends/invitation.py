@@ -150,6 +150,10 @@ class OfferedRun(msgspec.Struct, frozen=True):
     """how many machines are expected; one with several GPUs leaves a slot for each of them"""
     is_open: bool = False
     """whether the run grows with each machine that joins"""
+    is_private: bool = False
+    """whether only code and the files of `--send` are sent, and no path of other files"""
+    keeps_arguments: bool = False
+    """whether the inviting machine's script has arguments that are not sent"""
 
     @classmethod
     def of(
@@ -174,7 +178,8 @@ class OfferedRun(msgspec.Struct, frozen=True):
         config = replace(config, script=replace(config.script, arguments=words))
         project = ProjectFiles(config)
         names = _add_named_files(config, project)
-        arguments = {path: project.add(Path(path)) for path in settings_files(words)}
+        settings = [e for e in settings_files(words) if e.endswith(".py") or not project.is_private]
+        arguments = {path: project.add(Path(path)) for path in settings}
         project.add_opened(opened)
         for file in data.code if data else ():
             project.add(file)
@@ -185,6 +190,7 @@ class OfferedRun(msgspec.Struct, frozen=True):
             requirements=Requirements.of(config, project),
             arguments=arguments,
             import_path=project.import_path,
+            is_private=project.is_private,
         )
         return offer._with_data_files(data, words) if data and data.files else offer
 
@@ -215,7 +221,9 @@ class OfferedRun(msgspec.Struct, frozen=True):
 
     def pack(self) -> str:
         """Serialise this offer as compressed text, to store on the rendezvous servers."""
-        return base64.b64encode(zlib.compress(msgspec.msgpack.encode(self))).decode()
+        needs = self.requirements.without_paths() if self.is_private else self.requirements
+        packed = msgspec.msgpack.encode(replace(self, requirements=needs))
+        return base64.b64encode(zlib.compress(packed)).decode()
 
     @classmethod
     def unpack(cls, document: str) -> OfferedRun:

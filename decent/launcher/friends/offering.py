@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from decent.config import Config
 from decent.errors import InputError
@@ -35,13 +37,17 @@ LOOK_S = 5.0
 class OfferedRunBuilder:
     """Builds the `OfferedRun` for joining machines, by watching which files the script opens.
 
-    `terms` are its fields that say how others take part. Raises ConfigError if it cannot be sent.
+    `terms` are its fields that say how others take part, and `arguments` those of the script that
+    they receive. Raises ConfigError if it cannot be sent.
     """
 
-    def __init__(self, config: Config, data: OutgoingFiles, terms: OfferedRun) -> None:
+    def __init__(
+        self, config: Config, data: OutgoingFiles, terms: OfferedRun, arguments: Sequence[str] = ()
+    ) -> None:
         self.data = data
+        self.arguments = arguments
         self.on_complete: Callable[[OfferedRun], None] = lambda offer: None
-        self._config = config
+        self._config = replace(config, script=replace(config.script, arguments=(*arguments,)))
         self._terms = terms
         self.offer = self._build_offer([])
         self._upload: DataFileServer | None = None

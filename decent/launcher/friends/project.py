@@ -18,6 +18,7 @@ from decent.errors import ConfigError
 from decent.files import text_files
 from decent.inputs import credentials, notebook
 from decent.inputs.script import option_values
+from decent.launcher.sites.private import is_private
 from decent.runtime.shared.project import (
     MOST_IN_FOLDER,
     find_imports,
@@ -41,12 +42,13 @@ class ProjectFiles:
     """The user's source and configuration files that other machines need to run `config`.
 
     They are in the current folder, or in the script's if that is elsewhere. At first they are the
-    modules that import statements name.
+    modules that import statements name. If the run `is_private`, no file counts as settings.
 
     All methods raise ConfigError if a file has a secret.
     """
 
     def __init__(self, config: Config) -> None:
+        self.is_private = is_private(config)
         self.files: dict[str, bytes] = {}
         """contents by path in the folder"""
         self.libraries: set[str] = set()
@@ -158,8 +160,8 @@ class ProjectFiles:
     def _is_source(self, file: Path, name: str) -> bool:
         """Return whether a file is code or configuration. Files next to data, such as labels or a
         model's description, count as data."""
-        if file.suffix == ".py":
-            return True
+        if file.suffix == ".py" or self.is_private:
+            return file.suffix == ".py"
         if file.suffix == ".json":
             is_named = "/" not in name or ABOUT_SETTINGS.search(name)
             if not (is_named and _looks_like_config_file(file)):

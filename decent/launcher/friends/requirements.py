@@ -25,7 +25,7 @@ from decent.config import Config
 from decent.errors import ConfigError
 from decent.extras import EXTRAS
 from decent.inputs.script import SUFFIXES, option_values
-from decent.launcher.agreement import OWN_FILES
+from decent.launcher.agreement import must_match_on_all_machines
 from decent.launcher.friends.project import ProjectFiles, is_hidden
 from decent.runtime.shared.project import parse_source
 from decent.system import shell
@@ -96,17 +96,23 @@ class Requirements(msgspec.Struct, frozen=True):
             name = data_name(file, project.files)
             if name and not any(Path(name).is_relative_to(each.path) for each in data):
                 data.append(RequiredDataPath(name))
-        own = [key.rpartition(".")[2] for key in OWN_FILES]
         options = {} if config.script.is_set else config.task.options
+        own = [
+            k for k, v in options.items() if not must_match_on_all_machines(f"task.options.{k}", v)
+        ]
         return cls(
             libraries=libraries,
             data=[*dict.fromkeys(data)],
-            settings={name: str(options[name]) for name in own if options.get(name)},
-            needs_settings=is_finetune,
+            settings={name: str(options[name]) for name in own if options[name]},
+            needs_settings=is_finetune or project.is_private,
             versions=sorted(
                 f"{name}=={_version_of(name)}" for name in needed if _is_from_package_index(name)
             ),
         )
+
+    def without_paths(self) -> Requirements:
+        """Return the requirements without the paths of this machine, for other sites."""
+        return msgspec.structs.replace(self, data=[], settings=dict.fromkeys(self.settings, ""))
 
     def missing_from_index(self) -> list[RequiredLibrary]:
         """Return the libraries that this machine lacks, and that pip can install."""
@@ -163,7 +169,7 @@ class Requirements(msgspec.Struct, frozen=True):
         unset = {name: value for name, value in self.settings.items() if name not in given}
         if not unset:
             return
-        theirs = ", ".join(f"{name} = {value!r}" for name, value in unset.items())
+        theirs = ", ".join(f"{k} = {v!r}" if v else f"its own {k}" for k, v in unset.items())
         message = f"the inviting machine has {theirs}, and this machine needs its own path"
         remedy = "add " + " ".join(f"--set {name}=PATH" for name in unset)
         if self.needs_settings:

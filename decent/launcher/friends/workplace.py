@@ -90,9 +90,9 @@ class GuestFolders:
             write_json(self._home / "placed.json", [*self._offer.files])
             if self.shipments:
                 self.download.run(self._code, self._found.servers, tell)
+            names = [Path(each.path).as_posix() for each in self._offer.requirements.data]
             links = []
-            for each in self._offer.requirements.data:
-                name = Path(each.path).as_posix()
+            for name in os.listdir() if self._offer.is_private else names:  # it names no paths
                 if data.is_valid_name(name):
                     links += self._link_local_data(name)
             write_json(self._home / "placed.json", [*self._offer.files, *links])

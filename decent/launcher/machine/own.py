@@ -36,10 +36,13 @@ STATES: dict[str, State] = {
 class OwnMachine:
     """Maintains `member`, the status record that this machine sends to the others.
 
-    `before` is the record from the previous launch, or has only a name and an id.
+    `before` is the record from the previous launch, or has only a name and an id. If the machine
+    `is_private`, the others get no arguments, and of an error only its class.
     """
 
-    def __init__(self, before: MembershipRecord) -> None:
+    def __init__(self, before: MembershipRecord, is_private: bool = False) -> None:
+        self.is_private = is_private
+        self.error_class = ""
         visits = [
             replace(each, end="lost") if each.end in ACTIVE else each for each in before.visits
         ]
@@ -83,6 +86,8 @@ class OwnMachine:
         member.losses = extend_loss_curve(member.losses, member)
         visits = [replace(each) for each in member.visits]
         documents = {**member.documents}
+        if self.is_private:
+            member = replace(member, arguments=[], why=self.error_class if member.why else "")
         return replace(member, losses=[], milestones=[], visits=visits, documents=documents)
 
     def mark_waiting(self, stored: StoredCheckpoints, may_start_over: bool) -> None:
@@ -105,6 +110,7 @@ class OwnMachine:
         states = {each.get("state") for each in statuses}
         member.state = next((STATES[each] for each in STATES if each in states), member.state)
         member.phase = max(each.get("phase", 1) for each in statuses)
+        self.error_class = max(each.get("error_class", "") for each in statuses)
         steps = [each["step"] for each in statuses if "step" in each]
         member.step = max(steps, default=member.step)
         stepping = [each for each in statuses if "own_steps" in each]

@@ -2,8 +2,7 @@
 has no batch.
 
 Each site publishes a digest of the name of each row. Every launcher compares all of these, so all
-end with the same error. Only then does a site publish the few labels that the error quotes. It
-never publishes a token, which may be a word from its data.
+end with an error. That quotes only the labels of its own machine, and never a token.
 """
 
 from __future__ import annotations
@@ -40,8 +39,8 @@ class Site(msgspec.Struct):
     """kind of names → row → digest of its name; for a vocabulary, of the tokens from that row on"""
     no_batch: str = ""
     """why it has none, and the remedy"""
-    quoted: dict[str, str] | None = None
-    """digest → name, for the error; None until its launcher has found one"""
+    is_refused: bool = False
+    """whether its launcher has found an error"""
 
 
 def check_sites(files: RunFolder, run: str, own: Sequence[WorkerProcess], is_late: bool) -> None:
@@ -53,7 +52,7 @@ def check_sites(files: RunFolder, run: str, own: Sequence[WorkerProcess], is_lat
     run = run if phase == 1 else f"{run}/{phase}"
     sites = _read_sites(files, run)
     if is_late:  # those that were refused are not part of the run
-        sites = {worker: site for worker, site in sites.items() if site.quoted is None}
+        sites = {worker: site for worker, site in sites.items() if not site.is_refused}
     lacking = {worker: site.no_batch for worker, site in sites.items() if site.no_batch}
     lacking |= {each.worker: why for each in own if (why := _why_no_batch(each))}
     is_starting = any(
@@ -63,10 +62,12 @@ def check_sites(files: RunFolder, run: str, own: Sequence[WorkerProcess], is_lat
     if not (lacking or rows):
         return
 
+    names: dict[str, str] = {}
     for process in own:
+        if process.folder.names.exists():
+            names |= read_json(process.folder.names)["names"]
         site = sites.get(process.worker, Site(run))
-        known = read_json(process.folder.names)["names"] if process.folder.names.exists() else {}
-        site.quoted = {k: known[k] for groups in rows.values() for k in groups if k in known}
+        site.is_refused = True
         site.no_batch = "" if is_late else lacking.get(process.worker, "")
         write_stored(process.folder.site, msgspec.to_builtins(site))
     others = {*sites, *(each.me for each in files.existing_workers() if each.terms.exists())}
@@ -75,8 +76,6 @@ def check_sites(files: RunFolder, run: str, own: Sequence[WorkerProcess], is_lat
     if lacking:
         worker, why = min(lacking.items())
         raise TaskError(make_printable(f"worker {worker} has no batch to train on: {why}"))
-    answers = (each.quoted or {} for each in _read_sites(files, run).values())
-    names = {digest: name for quoted in answers for digest, name in quoted.items()}
     raise _describe_differences(kind, rows, names)
 
 
@@ -92,7 +91,7 @@ def has_training_begun(files: RunFolder) -> bool:
 def _wait_for_answers(files: RunFolder, run: str, workers: set[int]) -> None:
     end_s = time.perf_counter() + ANSWER_S
     while time.perf_counter() < end_s:
-        if workers <= {k for k, site in _read_sites(files, run).items() if site.quoted is not None}:
+        if workers <= {k for k, site in _read_sites(files, run).items() if site.is_refused}:
             break
         time.sleep(0.05)
     time.sleep(DELIVERY_S)

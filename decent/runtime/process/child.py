@@ -129,7 +129,7 @@ def _report_error(here: World, error: BaseException) -> None:
         log = RunFolder(here.folder).worker(here.me).log if here.folder else None
         report = "", describe_failure(error, log)
     with contextlib.suppress(RuntimeFault):  # the supervisor has ended
-        here.report({"error": report})
+        here.report({"error": report, "error_class": type(error).__name__})
 
 
 def train(config: Config) -> None:

@@ -40,7 +40,7 @@ def main(connection: Connection, state_fd: int) -> None:
                 reason = "its training process died"
             else:
                 event = str(error)
-                reason = f"{type(error).__name__}: {error}"
+                reason = type(error).__name__  # the text may have private paths
             communicator.worker.context.trace("fault", what=event)
             communicator.stop("" if communicator.spec.returns else reason)
         if training_ended:
