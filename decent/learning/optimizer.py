@@ -15,6 +15,7 @@ from decent.errors import ConfigError, ModelError, did_you_mean
 
 WRAPPER_ATTRIBUTES = (
     "optimizer",
+    "original_optimizer",
     "optimizers",
     "_optimizer",
     "base_optimizer",

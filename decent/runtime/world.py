@@ -83,6 +83,8 @@ class World:
     """are called before that, if the script itself creates it"""
     asked_for_rank: list[str] = field(default_factory=list)
     """the ways in which a script without a Gossip has asked which worker it is"""
+    noised_by: list[str] = field(default_factory=list)
+    """the libraries that make its steps differentially private"""
     training_data: Callable[[], list[Any]] = list
     """returns the data sets that such a script trains on now"""
     whole_because: str = ""
@@ -107,6 +109,11 @@ class World:
     def ranks(self) -> int:
         """The number of processes that train each worker together."""
         return self.config.runtime.gpus_per_worker if self.config.script.is_set else 1
+
+    @property
+    def has_privacy(self) -> bool:
+        """True under differential privacy. Peers then learn nothing that has no noise."""
+        return bool(self.noised_by)
 
     @property
     def is_site(self) -> bool:

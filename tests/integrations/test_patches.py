@@ -71,7 +71,7 @@ PATCHED = {
         "fastai.optimizer:Optimizer": "step",
     },
     TORCHDATA: {":StatefulDataLoader": "_get_iterator"},
-    OPACUS: {":DPOptimizer": "__init__"},
+    OPACUS: {":DPOptimizer": "__init__ add_noise"},
     KERAS: {":TorchOptimizer": "apply learning_rate", "keras:Model": "evaluate save save_weights"},
 }
 """a module whose import decent awaits → a module or class, perhaps of that module → its names"""

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from decent.errors import ConfigError
 from decent.files.worker_log import say
-from decent.learning.fingerprint import fingerprint, fingerprint_of_attributes, private_fingerprint
+from decent.learning.fingerprint import fingerprint, fingerprint_of_attributes
 from decent.runtime.attached import agreement, choice, limits
 from decent.runtime.attached.catching_up.handover import State
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode, StepSplit
@@ -202,9 +202,7 @@ class StepDivision:
 
     def _announce_data(self) -> None:
         sources = self._loaders.training
-        if self.has_privacy:
-            self._gossip.set_data(private_fingerprint(self._world.me))
-        elif sources and isinstance(sources[0].dataset, Sized):
+        if sources and isinstance(sources[0].dataset, Sized):
             self._gossip.set_data(fingerprint(sources[0].dataset))
             if not self._is_site:
                 self._data_digest = fingerprint_of_attributes(sources[0].dataset)

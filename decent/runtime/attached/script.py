@@ -66,8 +66,6 @@ class ScriptObserver:
         self.is_observed = True
         """false once the script has created a Gossip, and while a framework makes trial steps"""
         self.has_own_gossip = False
-        self.has_privacy = False
-        """whether its steps are differentially private (see `integrations.attached.opacus`)"""
         self.steps_made = 0
         """by any optimizer of the training"""
         self.framework = FrameworkInfo()
@@ -180,7 +178,7 @@ class ScriptObserver:
     def _begin_training(self, stepping: Optimizer) -> None:
         """Start distributed training with all optimizers that the script currently uses."""
         world = here()
-        if self.has_privacy and world.config.work.data == "auto":
+        if world.has_privacy and world.config.work.data == "auto":
             world = replace(world, config=world.config.with_private_data())
         is_first = self._thread is None
         is_new_run = is_first and world.span is None and not (world.rejoins or world.limits)
@@ -231,7 +229,7 @@ class ScriptObserver:
         self.training = ScriptTraining(
             world, model, optimizers, self.loaders, self.framework, first_step
         )
-        self.training.division.has_privacy = self.has_privacy
+        self.training.division.has_privacy = world.has_privacy
         self.loaders.steps = self.training
         world.report({"changed_after_merge": 0.0})
         if self._logs is not None and is_first:
@@ -245,7 +243,7 @@ class ScriptObserver:
         """True if the run is on one machine, and any worker can do the work of another."""
         world = here()
         config = world.config
-        has_own_data = self.has_privacy or world.asked_for_rank or config.work.data == "private"
+        has_own_data = world.has_privacy or world.asked_for_rank or config.work.data == "private"
         has_own_graph = "topology.name" not in config.defaulted  # which one worker may cut in two
         return config.shares_progress and not (world.here or has_own_data or has_own_graph)
 
@@ -316,7 +314,7 @@ class ScriptObserver:
         world = here()
         numbers = self.numbers
         numbers.is_seeded_by_rank = bool(world.asked_for_rank)
-        if self.has_privacy or world.n == 1:
+        if world.has_privacy or world.n == 1:
             numbers.seed = None
         elif numbers.seed is None and numbers.is_seeded_by_rank:
             numbers.seed = world.config.seed
@@ -337,7 +335,7 @@ class ScriptObserver:
                 training.on_other_optimizer_step()
                 return
             self._stepped = [optimizer]
-            loss = None if self.has_privacy else self.loss
+            loss = self.loss
             self.loss = None
             self._stepped_ns = time.time_ns()
             training.after_step(loss)

@@ -408,7 +408,7 @@ class ScriptTraining:
             )
             self.division.coverage.on_step(self.step - 1, own, self._chooser.grid.items)
         batch = sources[0].latest.digest if sources else self._data_digest
-        if not self.division.has_privacy:
+        if not (self.division.has_privacy or self._world.config.has_sites):  # digests stay there
             rate = max(0.0, *rates)
             facts = StepFacts(self.step, batch, rate, self._numbers.digests, self._width)
             self.division.agreement.record(facts)

@@ -79,6 +79,8 @@ def attach(world: World) -> ScriptObserver | None:
     elif world.folder is not None:
         log_written_files(RunFolder(world.folder).worker(world.me).written)
     names = names_used_with_decent(world)
+    if "Gossip" in names or world.ranks > 1:
+        after_import([moved_classes.OPACUS], partial(_attach_to_framework, None))
     if "Gossip" in names:
         return None
     if world.ranks > 1:
@@ -113,7 +115,7 @@ def _isolate_script_output(world: World) -> None:
     main_process.disable_uploads()
 
 
-def _attach_to_framework(script: ScriptObserver, module: ModuleType) -> None:
+def _attach_to_framework(script: ScriptObserver | None, module: ModuleType) -> None:
     name = FRAMEWORKS[module.__name__]
     with noting_missing_names(module.__name__):
         import_module(f"decent.integrations.attached.{name}").attach(script, module)

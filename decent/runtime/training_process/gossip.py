@@ -150,14 +150,17 @@ class Gossip:
         progress.count_step()
         self.world.readers.step(self.steps)
         reports = time.perf_counter() > self._reporter.sent_s + REPORT_S
-        if self._own_schedule and state.is_training:
+        if is_first:
+            start.check_privacy(state)
+        if self._own_schedule and state.is_training and not self.world.has_privacy:
             state.session.tell_values(metrics_as_numbers(metrics))
             if warning := self._own_schedule.warning_after_step():
                 say(f"worker {self.world.me}: {warning}")
                 state.result.add_notice(warning)
         state.end_step(thorough=reports)
         written = state.metrics.step(self.steps, metrics)
-        self._reporter.status["loss"] = written.get("loss", self._reporter.status.get("loss"))
+        if not self.world.has_privacy:  # the launcher would tell the other machines
+            self._reporter.status["loss"] = written.get("loss", self._reporter.status.get("loss"))
         state.schedulers.publish(self.steps)
         state.checkpointer.check(progress.own_steps)
         if (reports or is_first) and state.is_training:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from decent.learning.fingerprint import declared_fingerprint
+from decent.learning.fingerprint import declared_fingerprint, private_fingerprint
 from decent.runtime.data.division import PATIENCE_S, EpochDivision, EpochPace
 from decent.runtime.data.leases import LeaseOwner, Neighbour
 from decent.runtime.training_process.schedulers import Schedulers
@@ -345,6 +345,8 @@ class RunProgress:
     # the communicator
 
     def _fingerprint(self, found: int) -> int:
+        if self._world.has_privacy:
+            found = private_fingerprint(self._world.me)
         return declared_fingerprint(self._world.config, self._world.me) or found
 
     def _own_report(self) -> m.Training:

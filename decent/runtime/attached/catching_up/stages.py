@@ -252,6 +252,10 @@ class CatchUp:
             if not is_asked or self._answered.get(worker) == tenure or tenure.at > state.step:
                 continue
             self._answered[worker] = tenure
+            world = self._gossip.world
+            if world.config.has_sites:  # a trainer's state has paths, and a scheduler's has losses
+                schedulers = {} if world.has_privacy else state.schedulers
+                state = replace(state, named={}, schedulers=schedulers)
             content = replace(state, statistics=self._states.statistics).encode()
             size = min(memos.MOST_BYTES, 2 * session.limits.chunk) - PIECE.size
             starts = range(0, min(len(content), memos.ROOM), size)

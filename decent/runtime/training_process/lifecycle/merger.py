@@ -70,7 +70,7 @@ class Merger:
             weight = self._merge_parameters(weight)
             state.result.add_fields(**state.progress.data_seen(), **state.progress.data_identity())
             if not state.settings.apart:
-                if state.world.ranks > 1:
+                if state.world.ranks > 1 or state.world.has_privacy:
                     batches = None
                 base = state.frozen.unchanged().keys()
                 replica = WeightedModel(state.whole_model, weight, batches, forward, base)

@@ -57,6 +57,8 @@ class Reporter:
     def write_result(self) -> None:
         """Write this worker's result.json, and send its content to the launcher."""
         state = self._state
+        if state.world.has_privacy:
+            state.result.add_fields(has_privacy=True)
         result = state.result.write(
             steps=state.progress.step,
             **state.progress.result_fields(),

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from decent.errors import ModelError
 from decent.files.worker_log import say
 from decent.learning import scaled_rates
 from decent.model.arithmetic import arithmetic_environment
+from decent.model.norms import layers_with_statistics
 from decent.runtime.training_process import seeding
 from decent.runtime.training_process.first_batch import FirstBatch
 from decent.runtime.training_process.lifecycle import site_start
@@ -19,6 +21,18 @@ from decent.schedule import Continuous
 from decent.worker.continuous.step_size import largest_lr_factor
 
 
+def check_privacy(state: WorkerState) -> None:
+    """Refuse norm layers whose statistics have no noise. Opacus refuses only trainable ones."""
+    if not state.world.has_privacy or state.settings.workers == 1:
+        return
+    for layer in layers_with_statistics(state.inventory.model):
+        if layer.training and not any(each.requires_grad for each in layer.parameters()):
+            raise ModelError(
+                f"other sites would get the statistics of {type(layer).__name__} without noise",
+                remedy="use GroupNorm, or keep that layer in eval()",
+            )
+
+
 def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[], None]) -> None:
     """Start the communicator, and wait until all workers can begin."""
     world = state.world
@@ -26,6 +40,8 @@ def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[
     topology = state.settings.topology
     layout = state.inventory.layout
     state.result.add_fields(parameters=layout.numel)
+    if world.is_attached:  # its model has seen a batch already
+        check_privacy(state)
     if world.config.runtime.record:
         state.result.add_fields(arithmetic=arithmetic_environment())
     if world.is_site:
