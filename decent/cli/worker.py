@@ -19,9 +19,16 @@ if TYPE_CHECKING:
     from decent.inputs.script import Script
     from decent.launcher.rendezvous import RendezvousAddress
 
-PLACE = ["DECENT_WORKER", "RANK", "SLURM_PROCID", "JOB_COMPLETION_INDEX"]
-WORKERS = ["DECENT_WORKERS", "WORLD_SIZE", "SLURM_NTASKS"]
-"""environment variables of decent, torchrun, srun and Kubernetes"""
+PLACE = [
+    "DECENT_WORKER",
+    "RANK",
+    "OMPI_COMM_WORLD_RANK",
+    "SLURM_PROCID",
+    "PMI_RANK",
+    "JOB_COMPLETION_INDEX",
+]
+WORKERS = ["DECENT_WORKERS", "WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "SLURM_NTASKS", "PMI_SIZE"]
+"""environment variables of decent, torchrun, mpirun, srun and Kubernetes"""
 
 
 @click.command(cls=ScriptCommand, short_help="Join a run on several machines.")
@@ -73,7 +80,7 @@ def worker(
     from decent.launcher.capacity import check_gpus
     from decent.launcher.rendezvous import RendezvousAddress
     from decent.launcher.resume import former_workers
-    from decent.system import fork_server
+    from decent.system import fork_server, jobs
 
     address = rendezvous or default_rendezvous(os.environ)
     if address is None:
@@ -120,6 +127,8 @@ def worker(
         else:
             plan = run.plan_to_join(target, own, script, place or (0,))
             _tell_of_default_size(plan)
+        if place and not attached:
+            jobs.keep_own_gpus(len(place) * plan.config.runtime.gpus_per_worker)
         fork_server.prepare_early()  # it imports torch while the machines find each other
         check_gpus(plan.config)
         ctx.exit(run.execute_plan(plan, share.launch, own, resume_command))

@@ -129,6 +129,8 @@ class PartLimits(TypedDict, total=False):
     """Each size has to be a multiple of this."""
     whole_because: str
     """why it can bear no part at all"""
+    variables: dict[str, str]
+    """those that it sets for torch, which a new interpreter has to load with them"""
     repeats_fully: bool
     """whether it has to load and compute each step while it catches up"""
     needs_rank_zero: bool

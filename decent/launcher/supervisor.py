@@ -251,7 +251,9 @@ class Supervisor:
         hidden.clear(process.folder.hidden)
         if (span is not None or rejoins) and process is self.processes[0]:
             script_logs.back_up(self.out, process.folder)
-        process.child = Child(entry.main, assignment, self._environment)
+        variables = process.limits.get("variables", {})
+        environment = self._environment | variables
+        process.child = Child(entry.main, assignment, environment, **variables)
         process.reported_s = time.perf_counter()
         process.status |= {"state": "starting", "pid": process.child.pid}
 
@@ -515,10 +517,11 @@ class Supervisor:
         )
 
     def _start_with_other_parts(self, process: WorkerProcess) -> None:
-        """Restart a worker whose script has failed on its part of a batch."""
+        """Restart a worker whose script has failed on its part of a batch, or set variables."""
         worker = process.worker
         process.limits |= process.status["limits"]
-        process.limited_because = process.status["error"][1]
+        if "variables" not in process.status["limits"]:
+            process.limited_because = process.status["error"][1]
         for key in ("limits", "error", "error_class", "own_steps", "steps_before"):
             process.status.pop(key, None)  # type: ignore[misc]
         span = self._run.spans.get(worker)

@@ -99,8 +99,6 @@ class World:
     """with private data, it seeds the script in place of the run's seed, and is never sent"""
     shared_devices: set[str] = field(default_factory=set)
     """the types of device of which this worker would have more if it were alone"""
-    warnings: list[str] = field(default_factory=list)
-    """for the summary, from before such a script's training"""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "n", self.n or self.config.workers or 1)

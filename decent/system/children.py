@@ -18,8 +18,8 @@ from decent.system.spawn import SpawnedProcess
 class SpawnedChild:
     """A child process in a new Python interpreter, with the same interface as `ForkedChild`."""
 
-    def __init__(self, main: Callable[..., None], *arguments: Any) -> None:
-        spawned = SpawnedProcess(main, arguments, worker_variables(), own_group=True)
+    def __init__(self, main: Callable[..., None], *arguments: Any, **variables: str) -> None:
+        spawned = SpawnedProcess(main, arguments, worker_variables() | variables, own_group=True)
         self._process = spawned.process
         self.pid = spawned.process.pid
         self.pipe: Connection = spawned.channel
@@ -41,11 +41,12 @@ class Child:
 
     The parent's end is `self.pipe`. Raises RuntimeFault if the process cannot be started.
     `sentinel` can be read when the process has ended, and `interrupt()` acts as Ctrl-C there.
+    With environment `variables`, it is a new interpreter that loads its libraries with them.
     """
 
-    def __init__(self, main: Callable[..., None], *arguments: Any) -> None:
-        kind = ForkedChild if FAST_PATHS else SpawnedChild
-        self._process = kind(main, *arguments)
+    def __init__(self, main: Callable[..., None], *arguments: Any, **variables: str) -> None:
+        kind = ForkedChild if FAST_PATHS and not variables else SpawnedChild
+        self._process = kind(main, *arguments, **variables)
         self.pid = self._process.pid
         self.pipe = self._process.pipe
         self.sentinel = self._process.sentinel

@@ -42,7 +42,7 @@ class UsableGpus(NamedTuple):
 def try_gpus() -> UsableGpus:
     """Compute a value on each visible GPU of NVIDIA or AMD."""
     visible = cards.visible_gpus()
-    if not visible:
+    if not visible or cards.visible_devices_variable() == cards.VISIBLE_FOR_INTEL:
         return UsableGpus()
     output, error = _run(sys.executable, TRY_GPUS)
     if error:

@@ -217,18 +217,6 @@ def test_cards_that_need_to_spill_lose_no_samples(project: Project, room: int) -
     assert project.run.summary["notices"] == []
 
 
-@pytest.mark.long(unless=["'0'-True"])
-@pytest.mark.parametrize(("value", "is_shared"), [("'0'", True), ("os.environ['RANK']", False)])
-def test_a_script_that_chooses_one_gpu_for_all_workers_is_warned(
-    project: Project, monkeypatch: pytest.MonkeyPatch, value: str, is_shared: bool
-) -> None:
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
-    script = CARD.read_text().replace("sys.argv[1:]", "['epochs=1']")
-    script = f"import os\nos.environ['CUDA_VISIBLE_DEVICES'] = {value}\n{script}"
-    notices = project.launch(script, 2).summary["notices"]
-    assert ["worker 1 may share a GPU" in each for each in notices] == [True] * is_shared
-
-
 @pytest.mark.long
 def test_a_size_that_the_script_cannot_bear_ends_no_run(project: Project) -> None:
     workers = train(project, "multiple=32 sample_s=0.002,0.0035")

@@ -16,6 +16,7 @@ from decent import config
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_json
 from decent.runtime.process import threads
+from decent.runtime.process.environment import before_import_of_torch
 from decent.runtime.process.threads import WorkerThreads
 from decent.runtime.world import World
 from decent.system import resources
@@ -96,7 +97,8 @@ def test_another_command_on_the_same_cores_gets_its_share(
 
 def test_a_variable_that_the_script_sets_before_its_imports_counts(counts: dict[str, int]) -> None:
     original = builtins.__import__
-    WorkerThreads(World(0, 2, config=config.load(None, [SCRIPT]))).update_at_import()
+    world = World(0, 2, config=config.load(None, [SCRIPT]))
+    before_import_of_torch(world, WorkerThreads(world).update)
     exec(f"import os; os.environ['{OMP}'] = '3'; from torch import nn", {})
     assert counts == {"torch": 3, "blas": 3}
     assert builtins.__import__ is original

@@ -19,8 +19,9 @@ from decent.config import Config
 from decent.errors import ConfigError
 from decent.launcher.capacity import check_gpus
 from decent.plan import machine
-from decent.runtime.process.environment import show_own_gpu
-from decent.system import cards
+from decent.runtime.process.environment import set_environment, show_own_gpu
+from decent.runtime.world import World
+from decent.system import cards, jobs
 from system.imitated_cards import imitate_cards
 
 Install = Callable[[int], None]
@@ -75,13 +76,89 @@ def test_a_worker_with_several_processes_gets_several_cards(install: Install) ->
     assert os.environ[cards.VISIBLE] == "2,3"
 
 
-def test_cards_of_amd_are_counted_without_the_processor(install: Install) -> None:
-    install(0)
-    for node, units in enumerate((0, 192, 192)):
+def install_amd(count: int) -> None:
+    for node, units in enumerate([0] + [192] * count):
         (cards.AMD_NODES / str(node)).mkdir(parents=True)
         text = f"cpu_cores_count {0 if units else 16}\nsimd_count {units}\n"
         (cards.AMD_NODES / str(node) / "properties").write_text(text)
-    assert cards.visible_gpus() == ["0", "1"]
+
+
+def variables_in(text: str) -> dict[str, str]:
+    """Return the variables of a text such as "CUDA=0,1 LOCAL_RANK=1"."""
+    short = {each: f"{each}_VISIBLE_DEVICES" for each in ("CUDA", "HIP", "ROCR")}
+    pairs = (word.split("=") for word in text.split())
+    return {short.get(name, name): value for name, value in pairs}
+
+
+@pytest.mark.parametrize(
+    ("nvidia", "amd", "chosen", "count", "of_second"),
+    [
+        (0, 2, "", 2, "CUDA=1"),
+        (0, 8, "ROCR=4,5", 2, "CUDA=1 ROCR=4,5"),
+        (0, 8, "ROCR=GPU-4b2c,GPU-0f1a,7", 3, "CUDA=1"),
+        (0, 8, "ROCR=4,5,6 HIP=2,0,3", 2, "HIP=0"),
+        (0, 8, "ROCR=", 0, "ROCR="),
+        (4, 0, "ROCR=2,3 CUDA=2,3 ZE_AFFINITY_MASK=2,3", 2, "CUDA=3"),  # as Slurm sets them
+        (0, 0, "ZE_AFFINITY_MASK=0.0,0.1,2", 3, "ZE_AFFINITY_MASK=0.1"),
+    ],
+)
+def test_the_variables_of_each_maker(
+    install: Install, nvidia: int, amd: int, chosen: str, count: int, of_second: str
+) -> None:
+    install(nvidia)
+    install_amd(amd)
+    os.environ.update(variables_in(chosen))
+    assert len(cards.visible_gpus()) == count
+    show_own_gpu(1, 2)
+    assert variables_in(of_second).items() <= os.environ.items()
+
+
+@pytest.mark.parametrize(
+    ("job", "count", "seen"),
+    [
+        ("LOCAL_RANK=1 LOCAL_WORLD_SIZE=2 SLURM_LOCALID=0", 1, "1"),
+        ("LOCAL_RANK=1 LOCAL_WORLD_SIZE=2", 2, "2,3"),
+        ("OMPI_COMM_WORLD_LOCAL_RANK=2 OMPI_COMM_WORLD_LOCAL_SIZE=4", 1, "2"),
+        ("MPI_LOCALRANKID=3 MPI_LOCALNRANKS=4", 1, "3"),
+        ("SLURM_LOCALID=0 SLURM_STEP_TASKS_PER_NODE=2(x3) CUDA=2,3", 1, "2"),
+        ("SLURM_LOCALID=1 SLURM_STEP_TASKS_PER_NODE=2 CUDA=0", 1, "0"),  # --gpus-per-task
+        ("SLURM_LOCALID=0 SLURM_STEP_TASKS_PER_NODE=1(x3) CUDA=2,3", 1, "2,3"),
+        ("", 1, None),
+    ],
+)
+def test_the_tasks_of_a_job_get_other_cards(
+    install: Install, job: str, count: int, seen: str | None
+) -> None:
+    install(4)
+    os.environ.update(variables_in(job))
+    jobs.keep_own_gpus(count)
+    assert os.environ.get(cards.VISIBLE) == seen
+
+
+@pytest.mark.parametrize(
+    ("here", "setting", "seen"),
+    [
+        ((0, 1), "CUDA=0", ["1"]),
+        ((0, 1), "HIP=0", ["1"]),
+        ((0, 1), "CUDA=2,3", ["3"]),
+        ((0, 1), "CUDA=-1", []),
+        ((0, 1), "CUDA=3", None),
+        ((1,), "CUDA=2,3", ["2", "3"]),
+    ],
+)
+def test_the_cards_that_a_script_chooses_are_divided(
+    install: Install,
+    monkeypatch: pytest.MonkeyPatch,
+    here: tuple[int, ...],
+    setting: str,
+    seen: list[str] | None,
+) -> None:
+    install(4)
+    monkeypatch.setattr(os.environ, "__class__", type(os.environ))
+    set_environment(World(me=1, n=2, here=here), is_attached=True)
+    with pytest.raises(ConfigError, match="Use -n 1") if seen is None else nullcontext():
+        os.environ.update(variables_in(setting))
+        assert cards.visible_gpus() == seen
 
 
 @pytest.mark.skipif(bool(torch.version.cuda or torch.version.hip), reason="needs a CPU build")

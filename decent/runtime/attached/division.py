@@ -108,8 +108,6 @@ class StepDivision:
         self._shared = deque[SharedValue](maxlen=3)
         self._began_s = time.perf_counter()
         self._waited_s = 0.0  # for shared values
-        for text in gossip.world.warnings:
-            gossip.warn(text)
         gossip.keep_if_stored(**{KEPT: self.stored}, **framework.kept)
 
     @property

@@ -181,7 +181,8 @@ class ScriptObserver:
         if world.has_privacy and world.config.work.data == "auto":
             world = replace(world, config=world.config.with_private_data())
         is_first = self._thread is None
-        is_new_run = is_first and world.span is None and not (world.rejoins or world.limits)
+        has_failed = world.limits.keys() - {"variables"}
+        is_new_run = is_first and world.span is None and not (world.rejoins or has_failed)
         self._start_s = time.perf_counter() - world.origin_s if is_new_run else None
         is_in_pass = self.current_training is not None and not self.loaders.has_begun_pass
         goes_on = stepping in self._past or (is_in_pass and self.loaders.is_in_pass)
@@ -491,6 +492,8 @@ class ScriptObserver:
         self.framework = framework
         if self.training is not None:
             self._release_training()
+        if self.steps_made:
+            gc.collect()  # the training's buffers are in cycles
 
     @property
     def current_training(self) -> ScriptTraining | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import gc
 import multiprocessing
 import os
 import sys
@@ -42,7 +43,7 @@ from decent.runtime.process import attaching, communicator_main, opened_files, r
 from decent.runtime.process.comparison import ModelComparison, own_held_out_loss
 from decent.runtime.process.curve import CurveRecorder, MeasuredGossip, is_first_here
 from decent.runtime.process.descendants import pass_world_to_children
-from decent.runtime.process.environment import set_environment
+from decent.runtime.process.environment import before_import_of_torch, set_environment
 from decent.runtime.process.failure import cause_of_exit, describe_failure
 from decent.runtime.process.input_warnings import collecting_warnings
 from decent.runtime.process.launchers import replace_launchers
@@ -55,7 +56,7 @@ from decent.runtime.shared.processes import FAILED, INTERRUPTED, MISUSED
 from decent.runtime.training_process import preparing, seeding
 from decent.runtime.training_process.lifecycle import site_start
 from decent.runtime.world import World
-from decent.system import helper
+from decent.system import children, helper, jobs
 from decent.system.files import BINARY, NO_LINKS
 from decent.system.locks import FamilyLock
 
@@ -251,7 +252,7 @@ def _run_as_main(here: World, threads: WorkerThreads) -> None:
         replace_launchers()
         atexit.register(script.turns.announce_script_ended)
     with _explaining_missing_group(here), attaching.retrying_with_other_parts(here, script):
-        threads.update_at_import()
+        before_import_of_torch(here, threads.update)
         run_main(here.config.script)
 
 
@@ -287,6 +288,8 @@ def _explaining_missing_group(here: World) -> Iterator[None]:
 def main(assignment: WorkerAssignment, pipe: Connection) -> None:
     """Run a worker that reports over `pipe`."""
     multiprocessing.set_start_method(None, force=True)  # the script may choose another
+    jobs.hide_ranks()
+    children.after_fork(gc.freeze)  # a loader's process would abort if it freed pinned memory
     folder = assignment["folder"]
     os.environ[IN_WORKER] = str(folder)  # so that `decent.run` refuses to start a run in it
     lock = _redirect_output(RunFolder(folder).worker(assignment["me"]).log)

@@ -1,4 +1,4 @@
-"""The environment variables that tell a script its rank and its run folder.
+"""The environment variables that tell a script its rank and its run folder, and those that it sets.
 
 A script under `decent launch` finds the run's folder in DECENT_RUN and, unless `runtime.ranks` is
 false, its number in the variables of torchrun. Some libraries take these as an order to form a
@@ -13,7 +13,9 @@ It gets the variables only if it needs them, and not if it looks whether torchru
 
 from __future__ import annotations
 
+import builtins
 import os
+import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -21,18 +23,26 @@ from importlib.abc import MetaPathFinder
 from pathlib import Path
 from typing import Any
 
+from decent.errors import ConfigError
 from decent.files.worker_log import say
 from decent.inputs.script import IN_WORKER
+from decent.runtime.attached import limits
 from decent.runtime.attached.main_process import shown_rank
 from decent.runtime.world import World
 from decent.system import cards
 
 LIBRARIES = ("accelerate", "lightning", "lightning_fabric", "pytorch_lightning")
 RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
-OTHER_GPU = (
-    "the script sets {name}={value}, so worker {worker} may share a GPU with another worker. "
-    "Remove that setting from the script, and set the variable for the command"
+READ_AT_IMPORT = re.compile(
+    r"(PYTORCH|TORCH|ATEN_|C10_|FBGEMM|TRITON|CUDA_|HIP_|HSA_|ROC|AMD_|SYCL_|ZE_|G?OMP_|KMP_|MKL"
+    r"|DNNL_|ONEDNN_|OPENBLAS_|NPY_|NUMPY_|NUMBA_)"
 )
+"""the variables of the libraries that a worker has loaded before its script begins"""
+READ_LATER = re.compile(
+    r".*_VISIBLE_DEVICES|ZE_AFFINITY_MASK|(OMP|MKL|OPENBLAS)_NUM_THREADS|CUDA_DEVICE_ORDER"
+    r"|KMP_DUPLICATE_LIB_OK|KMP_INIT_AT_FORK|PYTORCH_NVML_BASED_CUDA_CHECK"
+)
+"""those among them that work anyway. Importing scikit-learn or Lightning sets the last three"""
 
 
 def set_environment(world: World, is_attached: bool = False) -> None:
@@ -48,8 +58,8 @@ def set_environment(world: World, is_attached: bool = False) -> None:
         world.shared_devices.update({"cuda", "mps", "xpu"})
     if is_attached and show_own_gpu(here.index(world.me), len(here)):
         variables["LOCAL_RANK"] = "0"
-        if len(here) > 1 and "cuda" not in world.shared_devices:
-            _warn_of_other_gpu(world)
+    if is_attached and world.n > 1 and cards.visible_gpus():
+        _divide_gpus_of_script(world, here.index(world.me), len(here))
     if world.config.runtime.ranks and is_attached:
         _expose_ranks_on_demand(variables, world.asked_for_rank)
     elif world.config.runtime.ranks:
@@ -60,22 +70,59 @@ def set_environment(world: World, is_attached: bool = False) -> None:
             sys.meta_path.insert(0, _ImportCallback(partial(_hide_ranks, variables)))
 
 
-def _warn_of_other_gpu(world: World) -> None:
-    """Warn if the script replaces this worker's GPU by one that another worker may have."""
+def _divide_gpus_of_script(world: World, worker: int, workers: int) -> None:
+    """If the script chooses GPUs by a variable, give this `worker` of the machine one of those.
+
+    To ask for GPU 0, or for one by rank, means any single GPU, so the worker keeps its own.
+    """
     own = cards.visible_gpus()
+    choosing = cards.VISIBLE, cards.VISIBLE_FOR_AMD, cards.VISIBLE_FOR_INTEL, cards.BELOW_HIP
     kind: Any = type(os.environ)
 
     class Environment(kind):  # type: ignore[misc]
         def __setitem__(self, name: str, value: str) -> None:
+            chosen = cards.gpus_in(value) if name in choosing else []
+            if not chosen or value == self.get(name):
+                return super().__setitem__(name, value)  # type: ignore[no-any-return]
+            is_any = chosen == ["0"] or (len(chosen) == 1 and world.asked_for_rank)
+            if is_any and name != cards.BELOW_HIP:
+                value = own[0]
+            elif len(chosen) < workers and "cuda" not in world.shared_devices:
+                raise ConfigError(
+                    f"the script sets {name}={value}, which is too few GPUs for {workers} workers",
+                    remedy=f"use -n {len(chosen)}, or remove that setting from the script",
+                )
+            elif workers > 1 and name != cards.BELOW_HIP:  # there, it has its number already
+                value = chosen[worker % len(chosen)]
             super().__setitem__(name, value)
-            if name not in (cards.VISIBLE, cards.VISIBLE_FOR_AMD) or "cuda" in world.shared_devices:
-                return
-            if cards.visible_gpus()[:1] not in (own, []):
-                world.shared_devices.add("cuda")
-                world.warnings.append(OTHER_GPU.format(name=name, value=value, worker=world.me))
-                say(world.warnings[-1])
 
     os.environ.__class__ = Environment
+
+
+def before_import_of_torch(world: World, call: Callable[[], None]) -> None:
+    """When the script first imports torch, let the variables that it has set by then take effect.
+
+    For most, the worker has to start again in a new interpreter. `call` applies the others.
+    """
+    original = builtins.__import__
+    before = dict(os.environ)
+    is_imported = False
+
+    def watch(name: str, *arguments: Any, **options: Any) -> Any:
+        nonlocal is_imported
+        if not is_imported and name.partition(".")[0] == "torch":
+            is_imported = True
+            if builtins.__import__ is watch:
+                builtins.__import__ = original
+            changed = dict(os.environ.items() - before.items())
+            late = sorted(k for k in changed if READ_AT_IMPORT.match(k) and not READ_LATER.match(k))
+            if late and not world.rank and "variables" not in world.limits:
+                why = f"it starts again, so that torch is loaded with {', '.join(late)}"
+                limits.restart(world, {"variables": {key: changed[key] for key in late}}, why)
+            call()
+        return original(name, *arguments, **options)
+
+    builtins.__import__ = watch  # finders are not asked for a module that is loaded
 
 
 def _expose_ranks_on_demand(variables: Mapping[str, str], asked: list[str]) -> None:

@@ -10,10 +10,8 @@ this module does what they would have done with the variables.
 
 from __future__ import annotations
 
-import builtins
 import os
 from contextlib import suppress
-from typing import Any
 
 import msgspec
 import torch
@@ -55,22 +53,6 @@ class WorkerThreads:
         """Follow new variables and new workers, unless the script has set torch's threads."""
         if torch.get_num_threads() == self._torch:
             self._apply()
-
-    def update_at_import(self) -> None:
-        """Call `update` when the script imports torch: many set the variables just before."""
-        original = builtins.__import__
-        is_imported = False
-
-        def watch(name: str, *arguments: Any, **options: Any) -> Any:
-            nonlocal is_imported
-            if not is_imported and name.partition(".")[0] == "torch":
-                is_imported = True
-                if builtins.__import__ is watch:
-                    builtins.__import__ = original
-                self.update()
-            return original(name, *arguments, **options)
-
-        builtins.__import__ = watch  # finders are not asked for a module that is loaded
 
     def _apply(self) -> None:
         alone = resources.physical_cores()
