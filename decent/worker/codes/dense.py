@@ -145,14 +145,16 @@ class Changes(NamedTuple):
     values: Array
     norm: float
     common_norm: float
+    has_zeros: bool = False
+    """whether a weight has stayed 0, as in a padding row. One bit would move it"""
     signs: tuple[DenseVector, Array] | None = None
     """if known: their one-bit code without its scales, and the sum of |values| in each group"""
 
     @classmethod
-    def of(cls, values: Array, common_norm: float = 0.0) -> Changes:
+    def of(cls, values: Array, common_norm: float = 0.0, has_zeros: bool = False) -> Changes:
         """Return the changes with these values, and compute their norm."""
         with np.errstate(over="ignore", invalid="ignore"):
-            return cls(values, math.sqrt(np.dot(values, values)), common_norm)
+            return cls(values, math.sqrt(np.dot(values, values)), common_norm, has_zeros)
 
     @classmethod
     def between(cls, own: Array, common: Array, unit: float, run: RunLoop) -> Changes:
@@ -160,10 +162,11 @@ class Changes(NamedTuple):
         _check_sizes(own.size, common.size)
         groups = groups_in(own.size)
         values = np.empty_like(own)
-        sums = np.empty((2, groups), np.float32)
+        sums = np.empty((3, groups), np.float32)
         vector = _zeros(own.size, 1)
         squared = run(loops().subtract, groups, own, common, unit, values, sums, vector.codes)
-        return cls(values, math.sqrt(squared), math.sqrt(sums[1].sum()), (vector, sums[0]))
+        norms = math.sqrt(squared), math.sqrt(sums[1].sum())
+        return cls(values, *norms, bool(sums[2].any()), (vector, sums[0]))
 
     def reach(self, bound: float) -> bool:
         """Return whether any value is as large as `bound`, or is not finite."""
@@ -204,6 +207,7 @@ def encode_if_suited(
     norm = changes.norm
     if norm < unit:
         return None
+    bits = 2 if changes.has_zeros else bits
     vector, removed = encode(changes, bits, unit, run)
     least = (1 - MOST_ERROR) * norm**2
     if bits == 1 and (removed <= least or _loses_zeros(changes.values, vector, unit)):

@@ -70,7 +70,8 @@ def subtract(
 ) -> float:
     """Set `out` to own − unit·common, and the zeroed `signs` to its one-bit codes. Return ‖out‖².
 
-    For each group, `sums[0]` gets the sum of |out|, and `sums[1]` that of (unit·common)².
+    For each group, `sums[0]` gets the sum of |out|, `sums[1]` that of (unit·common)², and
+    `sums[2]` the number of values that are 0 in both.
     """
     squared = 0.0
     for group in range(first, end):
@@ -82,16 +83,19 @@ def subtract(
         magnitudes = np.float32(0)
         squares = np.float32(0)
         common_squares = np.float32(0)
+        zeros = np.float32(0)
         for k in range(len(part)):
             value = np.float32(integers[k]) * unit
             difference = part[k] - value
             magnitudes += abs(difference)
             squares += difference * difference
             common_squares += value * value
+            zeros += np.float32(abs(part[k]) + abs(value) == 0)
             differences[k] = difference
             row[k] |= is_negative if difference < 0 else np.int32(0)
         sums[0, group] = magnitudes
         sums[1, group] = common_squares
+        sums[2, group] = zeros
         squared += float(squares)
     return squared
 

@@ -148,7 +148,7 @@ class Replica:
             difference[positions] -= values
         for part in held:
             part.vector.add_to(difference, part.factor * UNIT)
-        return Changes.of(difference, changes.common_norm)
+        return Changes.of(difference, changes.common_norm, changes.has_zeros)
 
     def subtract_sent_changes(self, piece: int) -> None:
         """Subtract from the parameters the changes that were last sent to aggregating workers.

@@ -421,7 +421,7 @@ class Sender:
             lag = 0 if self.is_hurrying else self._context.handover.lag
             pace = self._progress.pace
             aside, cut = drift.next_error_feedback(before, difference, report.step, lag, pace)
-            changes = Changes.of(difference, changes.common_norm)
+            changes = Changes.of(difference, changes.common_norm, changes.has_zeros)
         send_dense = None
         send_selected = None
         if weight and not is_straggler:
