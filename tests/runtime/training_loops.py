@@ -115,7 +115,7 @@ def updates_per_step(*counts: int) -> TrainingLoop:
 
 
 def closure(s: Script) -> None:
-    s.begin(torch.optim.LBFGS(s.model.parameters(), max_iter=4, line_search_fn="strong_wolfe"))
+    s.begin(torch.optim.Adam(s.model.parameters()))
 
     def evaluate() -> Tensor:
         s.optimizer.zero_grad()

@@ -13,6 +13,7 @@ from decent.config import Config
 from decent.learning import Trainer
 from decent.learning.scaled_rates import ScaledRates
 from decent.model.inventory import inspect_model
+from decent.model.kept_weights import KeptWeights
 from decent.model.vector import Layout, add_residual
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training_process.model_sync import ModelSync
@@ -45,6 +46,7 @@ class ReplayedTraining:
         self._locked = 0  # how often training has locked the state
         self.locks_per_step = 2 if residual else 1
         self.model_sync = ModelSync(inspect_model(self.trainer.model), shared, every_step=True)
+        self.model_sync.kept_weights = KeptWeights([self.trainer.optimizer])
         self._read: tuple[Any, list[float]] | None = None  # state and residual, for the next step
         if residual:
             self.trainer.optimizer.register_step_pre_hook(self._add_residual_to_gradients)
@@ -58,7 +60,9 @@ class ReplayedTraining:
                 self._read = self._shared.state.copy(), self._shared.residual.tolist()
                 continue
             if trains:
+                self.model_sync.kept_weights.before_step()
                 self.trainer.step()
+                self.model_sync.kept_weights.after_step()
                 if self._disturbance is not None:
                     self._perturb_last_bits(self._disturbance)
             self.model_sync.sync()

@@ -30,6 +30,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from decent.errors import ModelError
 from decent.model.device_copies import (
     DeviceCopies,
     HasArrived,
@@ -213,9 +214,13 @@ class AsyncModelSync(ModelSync):
         self._written_parameters |= numbers
 
     def _apply_peer_changes(self) -> None:
-        if (
-            self._is_grouped or is_capturing_cuda_graph()
-        ):  # other processes take part in `step` only
+        if self._is_grouped and self.kept_weights.places:
+            raise ModelError(
+                "the optimizer keeps a copy of the weights, which cannot get the peers' changes in "
+                "a worker of several processes",
+                remedy="use one GPU for each worker, or an optimizer without such a copy",
+            )
+        if self._is_grouped or is_capturing_cuda_graph():  # other ranks take part in `step` only
             return
         self._corrected = True
         for bucket in self._take_due_buckets():

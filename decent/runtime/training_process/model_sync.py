@@ -47,9 +47,11 @@ from torch import Tensor
 from decent.errors import ModelError
 from decent.model.changes import Snapshot, view_on_cpu
 from decent.model.inventory import ParameterInventory
+from decent.model.kept_weights import KeptWeights
 from decent.model.vector import check_finite
 from decent.runtime.shared.earlier_values import CODED, LISTED, MIXED, NOTHING
 from decent.runtime.shared.shared_state import SharedState
+from decent.runtime.training_process.first_batch import is_capturing_cuda_graph
 from decent.worker.codes import dense
 
 Vector = np.ndarray[Any, Any]
@@ -199,6 +201,7 @@ class ModelSync:
         """whether it has used the time that synchronising may take, which then covers the copy"""
         self._lr_factor = 1.0
         """that of the shared state at the last synchronisation"""
+        self.kept_weights = KeptWeights([])
         self._writes: Snapshot | None = None
         self._written = np.zeros(len(shared.copied), bool)
         """the chunks to which the script has written since they were copied to the vector"""
@@ -250,26 +253,30 @@ class ModelSync:
 
     def before_optimizer(self) -> None:
         """Record which parameters the script has modified outside of optimizer steps."""
+        if not is_capturing_cuda_graph():
+            self.kept_weights.before_step()
         if self._writes is not None:
             self._note_written(self._writes.written())
 
     def after_optimizer(self, is_last: bool) -> None:
         """Record an optimizer step; after the last optimizer's, apply the peers' updates."""
+        self.kept_weights.after_step()
         is_needed = is_last and not (self._is_one_pass or self.is_paused)
         if is_needed and not self._closed and os.getpid() == self._pid:
-            self._apply_peer_changes()
+            with self.kept_weights.following():
+                self._apply_peer_changes()
         if self._writes is not None:
             self._writes.renew()
 
     @contextmanager
     def changing_model(self) -> Iterator[None]:
         """Return a context in which writes to the model are not attributed to the script."""
-        if self._writes is None:
+        if self._writes is not None:
+            self._note_written(self._writes.written())
+        with self.kept_weights.following():
             yield
-            return
-        self._note_written(self._writes.written())
-        yield
-        self._writes.renew()
+        if self._writes is not None:
+            self._writes.renew()
 
     def _note_written(self, numbers: set[int]) -> None:
         for number in numbers:

@@ -22,6 +22,7 @@ from decent.learning.optimizer import check_step_size
 from decent.learning.site_norms import SiteNorms, needs_site_norms
 from decent.learning.site_statistics import SiteStatistics
 from decent.model.inventory import ParameterInventory
+from decent.model.kept_weights import KeptWeights, curvature_error
 from decent.model.run_adapters import has_adapters
 from decent.model.vector import load_vector, to_vector
 from decent.runtime.data.leases import Neighbour
@@ -78,6 +79,9 @@ class PeerSession(Session):
         access: ParameterAccess | None = None,
     ) -> None:
         check_step_size(spec.dynamics, optimizers)
+        for optimizer in optimizers:
+            if isinstance(optimizer, torch.optim.LBFGS):
+                raise curvature_error(optimizer)
         system = system_on(with_schedule(spec.dynamics, spec.schedule), spec.topology)
         has_residual = bool(system.residual.any())
         if has_residual and access is not None:
@@ -108,6 +112,7 @@ class PeerSession(Session):
             )
         self._lock = TrainingLock(shared.fd, TurnCounter(shared) if spec.record else self._strides)
         self._model_sync = self._make_model_sync(inventory, access, spec.record or has_residual)
+        self._model_sync.kept_weights = KeptWeights(optimizers)
         if world.is_attached:
             self._model_sync.max_share = ATTACHED_SHARE
             if len(optimizers) == 1:
