@@ -35,6 +35,7 @@ from decent.runtime.training_process import phases, preparing
 from decent.runtime.training_process.checkpointer import Stateful
 from decent.runtime.training_process.lifecycle import shutdown, start
 from decent.runtime.training_process.lifecycle.control import StopRequestPoller
+from decent.runtime.training_process.lifecycle.exact_means import EXACT_MEANS, would_spoil_values
 from decent.runtime.training_process.lifecycle.merger import Merger
 from decent.runtime.training_process.lifecycle.reporter import Reporter
 from decent.runtime.training_process.lifecycle.schedule_copy import ScheduleCopy
@@ -104,6 +105,10 @@ class Gossip:
         optimizers = unwrap_optimizers(optimizer)
         chosen_merge = choose_merge(world.config, merge)
         method = self._choose_method(world.config, averaging, topology, schedule, dynamics)
+        if self.topology.n > 1 and would_spoil_values(method, optimizers, world):
+            say(f"worker {world.me}: a parameter is tiny or huge, so the means are exact")
+            averaging = "local-sgd"
+            method = choose_method(world.config.with_arguments(EXACT_MEANS))
         if topology is None and averaging is not None and self.topology.n > 1:
             topology = method.config.make_topology(steps)  # a method has its own graph and rate
             self.topology = topology
