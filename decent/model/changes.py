@@ -100,6 +100,15 @@ class Snapshot:
             if marks[number] != self._marks[number] or bool((parts[number] != before).any())
         }
 
+    def is_clamped(self) -> bool:
+        """Return whether each number that has changed is 0 now, or an extreme of its tensor."""
+        parts = zip(self._tensors, self._values.split(self._sizes), strict=True)
+        return [(each.dtype, each.device) for each in self._tensors] == self._kinds and all(
+            bool((now == 0) | (now == each.min()) | (now == each.max()))
+            for each, before in parts
+            for now in sample(each)[sample(each) != before.to(each.device)].unique()
+        )
+
     def distance(self) -> float | None:
         """Estimate the change's norm, relative to that of the tensors; None if all are freed.
 

@@ -85,13 +85,15 @@ def constrained(habits: Habits, write: str) -> str:
     return changed(script, "def prepare_data", f"{hook}        {write}\n\n    def prepare_data")
 
 
-@pytest.mark.long(unless=["habits1-norm-all"])
+@pytest.mark.long(unless=["habits1-norm-all", "habits3-mask-all"])
 @pytest.mark.parametrize(
     ("habits", "constraint", "averaging"),
     [
         (Habits(), "clamp", "all"),
         (Habits(size=4, accumulated=4), "norm", "all"),
         (Habits(size=4, limit=50), "mask", "gossip"),
+        (Habits(limit=27), "mask", "all"),
+        (Habits(limit=27), "clamp", "gossip"),
         (Habits("transformers", limit=27), "mask", "all"),
         (Habits("lightning"), "clamp", "all"),
     ],
@@ -112,8 +114,8 @@ def test_constrained_weights_are_the_same_everywhere(
     assert run.summary["notices"] == []
 
 
-def test_weights_that_are_constrained_at_an_unexpected_end_stay_so(project: Project) -> None:
-    write, check = CONSTRAINTS["mask"]
+def test_weights_that_are_normalised_at_an_unexpected_end_stay_so(project: Project) -> None:
+    write, check = CONSTRAINTS["norm"]
     both = Comparison(project, constrained(Habits(limit=27), write))
     [notice] = both.run_together(2).summary["notices"]
     assert "saved a worker's own model" in notice

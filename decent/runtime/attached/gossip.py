@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from msgspec import structs
 from torch import nn
 from torch.optim import Optimizer
 
@@ -45,7 +46,11 @@ class AttachedGossip(Gossip):
     ) -> None:
         self._first_part = part
         self._idle_s = 0.0
-        world = replace(world, first_step=first_step, is_attached=True)
+        config = world.config
+        if config.work.shared == "auto" and not (config.shares_progress or config.apart):
+            # Only workers that keep in step can take a mean when the script saves.
+            config = structs.replace(config, work=structs.replace(config.work, shared=True))
+        world = replace(world, config=config, first_step=first_step, is_attached=True)
         super().__init__(model, optimizers, steps=planned, world=world)
         self._state.progress.follows = True
 

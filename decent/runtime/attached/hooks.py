@@ -214,7 +214,17 @@ def _observe_models(script: ScriptObserver) -> None:
     def save(original: Any, obj: Any, *arguments: Any, **options: Any) -> Any:
         if isinstance(obj, nn.Module):
             script.before_eval_or_save(obj, saves=True)
+        elif script.training is not None and script.training.is_saved:  # as of each step's state
+            script.before_eval_or_save(None, saves=True)
         return original(obj, *arguments, **options)
+
+    def convert(original: Any, module: nn.Module, function: Any, *more: Any, **options: Any) -> Any:
+        first = None if torch.compiler.is_compiling() else next(module.parameters(), None)
+        if type(first) is nn.Parameter and script.training is not None:
+            probe = function(first.new_empty(0))
+            if (probe.dtype, probe.device) != (first.dtype, first.device):
+                script.before_eval_or_save(module, saves=True)
+        return original(module, function, *more, **options)
 
     def load(original: Any, *arguments: Any, **options: Any) -> Any:
         result = save(original, *arguments, **options)
@@ -231,6 +241,8 @@ def _observe_models(script: ScriptObserver) -> None:
     wrap_attribute(nn.Module, "train", train)
     wrap_attribute(nn.Module, "state_dict", save)
     wrap_attribute(nn.Module, "load_state_dict", load)
+    wrap_attribute(nn.Module, "__getstate__", save)  # for a copy or a pickle
+    wrap_attribute(nn.Module, "_apply", convert)  # private, but to(), cpu() and the like call it
     wrap_attribute(torch, "save", save)
 
 

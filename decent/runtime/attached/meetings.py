@@ -6,7 +6,8 @@ step. So nobody has to know which step is the last one: its meeting is the merge
 
 A script may constrain its weights after each step, as a clamp does. The common model would not
 meet that constraint. So if the script is likely to save after a step, the workers meet first, and
-it then constrains the same model everywhere.
+it then constrains the same model everywhere. At any other save, the common model gets the bounds
+and zeros of the script's own.
 
 Only the default method keeps a common model. With the others, a meeting computes the mean of all.
 So it does with the default if a slow link has left much unsent.
@@ -14,6 +15,7 @@ So it does with the default if a slow link has left much unsent.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -34,8 +36,6 @@ CREDIT_SHARE = 0.03
 """Meetings may take this time, and this share of the training's time."""
 PASS_SHARE = 0.25
 """of that may be used after passes, where the script need not look at its model"""
-MEANS_SHARE = 0.2
-"""replaces CREDIT_SHARE without a common model, where a worker's own is further from the mean"""
 RARE_STEPS = 10
 """A script that saves at most once in so many steps gets its meeting also without credit."""
 ANSWER_S = 1.0
@@ -51,8 +51,6 @@ class ModelSyncPoints:
     `meanwhile` is called while it waits, and returns the peers that have yet to reach its step.
     `run_step` returns the step that the workers count, which for a site is its tick.
     """
-
-    _credit_share = CREDIT_SHARE
 
     def __init__(
         self,
@@ -79,8 +77,6 @@ class ModelSyncPoints:
         self._checksums: Snapshot | None = None  # after the latest step, if it is checked
         self._has_changed: Tensor | None = None  # the result of the latest check, on the device
         self._reader = LateReader()
-        self.has_tested_own_model = False
-        """whether a test since the latest step has had to do without the mean of all models"""
         self.is_constrained = False
         """whether the script has changed its weights after the latest step that was checked"""
         self.common_values: Snapshot | None = None
@@ -123,17 +119,16 @@ class ModelSyncPoints:
             self._has_changed = self._checksums.differs()
         if self._has_changed is not None:
             self.is_constrained = bool(self._reader.read(self._has_changed))
-        # A further optimizer's step is not counted, so the script may need the same mean after it.
-        self._common.restore_own_changes(keeps_mean=len(self._optimizers) > 1)
         for state, anchor in self._anchors:
             state["z"] = anchor
+        # A further optimizer's step is not counted, so the script may need the same mean after it.
+        self._common.restore_own_changes(keeps_mean=len(self._optimizers) > 1)
         self.common_values = None
         self._anchors = []
 
     def after_step(self, step: int) -> None:
         """Record that `step` is done, and sample the parameters to detect later changes."""
         self._step = step
-        self.has_tested_own_model = False
         self._is_flushed = False
         self._has_waited = False
         self._values = Snapshot.of_few(self._learnable)
@@ -166,11 +161,18 @@ class ModelSyncPoints:
         is_rare = saves and not self._step - RARE_STEPS < self._saved_at < self._step
         if saves:
             self._saved_at = self._step
-        credit_s = CREDIT_S + self._credit_share * (start_s - self._began_s)
+        credit_s = CREDIT_S + CREDIT_SHARE * (start_s - self._began_s)
         has_credit = self._spent_s < (credit_s if is_likely else PASS_SHARE * credit_s)
         has_credit |= saves and self._common.limits.sites is not None
-        if self.has_common_model or not (has_credit or is_rare) or not self.is_model_unchanged():
+        has_credit |= is_likely and not (saves or self._common.keeps_common_model)  # a test
+        if self.has_common_model or not (has_credit or is_rare):
             return
+        bounds = {}
+        if not self.is_model_unchanged():
+            if not (is_likely and self._values.is_clamped()):
+                return
+            bounds = {each: _bounds(each.data) for each in self._learnable if each.numel()}
+            self._values.renew()
         self.flush()
         excused_s = self._wait_for_peer_updates(is_used=saves or is_likely)
         is_cut_short = self._common.met_step != self._run_step() and self._common.has_much_unsent
@@ -185,6 +187,8 @@ class ModelSyncPoints:
             self._spent_overtime_s += took_s
             excused_s += took_s
         self._common.take_common_model()
+        for each, (low, high, is_pruned) in bounds.items():
+            each.data.clamp_(low, high).masked_fill_(is_pruned, 0)
         self.common_values = Snapshot(self._learnable, is_weak=True)
         self._anchors = pin_schedule_free_weights(self._optimizers)
         self._spent_s += time.perf_counter() - start_s - excused_s
@@ -271,9 +275,7 @@ class ModelSyncPoints:
 
 
 class MeansOnDemand(ModelSyncPoints):
-    """The meetings of methods without a common model. Each costs a mean over all workers."""
-
-    _credit_share = MEANS_SHARE
+    """The meetings of methods without a common model. Each test or save waits for a mean."""
 
     @property
     def has_missed_mean(self) -> bool:
@@ -282,8 +284,6 @@ class MeansOnDemand(ModelSyncPoints):
     def sync_with_peers(self, saves: bool, is_likely: bool) -> None:
         if saves or is_likely:
             super().sync_with_peers(saves, is_likely)
-        if is_likely and not (saves or self.has_common_model):
-            self.has_tested_own_model |= self.is_model_unchanged()
 
     def _wait_for_peer_updates(self, is_used: bool) -> float:
         return self._wait_for_mean()
@@ -293,6 +293,13 @@ class MeansOnDemand(ModelSyncPoints):
         if not self.has_common_model:
             self.flush()
         self._common.end_without_model(drops_rest=False)
+
+
+def _bounds(values: Tensor) -> tuple[float, float, Tensor]:
+    """Return each extreme that several `values` have, and where other values are 0."""
+    low = float(values.min()) if (values == values.min()).sum() > 1 else -math.inf
+    high = float(values.max()) if (values == values.max()).sum() > 1 else math.inf
+    return low, high, (values == 0) & (0 not in (low, high))
 
 
 def pin_schedule_free_weights(

@@ -72,6 +72,10 @@ class ScriptModel:
         """Return whether `module` is a trained model, or a submodule that makes up most of one."""
         return id(module) in self._main
 
+    def has_part(self, module: nn.Module | None) -> bool:
+        """Return whether `module` has any of the learnable parameters."""
+        return module is not None and any(id(each) in self._ids for each in module.parameters())
+
     @property
     def training_flags(self) -> tuple[bool, ...]:
         """Which of the modules are in training mode."""

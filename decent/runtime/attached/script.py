@@ -23,7 +23,7 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
+from torch.optim import LBFGS, Optimizer
 from torch.utils.data import DataLoader, IterableDataset
 
 from decent.errors import DecentError
@@ -32,6 +32,7 @@ from decent.files.run_folder import RunFolder
 from decent.files.script_logs import ResumedLogs
 from decent.files.worker_log import say
 from decent.model.changes import Snapshot
+from decent.model.kept_weights import curvature_error
 from decent.runtime.attached import limits, main_process
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode
 from decent.runtime.attached.files import OwnFiles
@@ -42,7 +43,7 @@ from decent.runtime.attached.main_process import LocalBarriers, first_local_work
 from decent.runtime.attached.model import ScriptModel, optimized_parameters
 from decent.runtime.attached.own_steps import OwnSteps
 from decent.runtime.attached.random_numbers import RandomNumbers
-from decent.runtime.attached.training import ScriptTraining
+from decent.runtime.attached.training import SAVED_BEFORE, ScriptTraining
 from decent.runtime.training_process.first_batch import (
     is_capturing_cuda_graph,
     refuse_step_in_cuda_graph,
@@ -115,12 +116,17 @@ class ScriptObserver:
     def on_new_optimizer(self, optimizer: Optimizer) -> None:
         """Record a new optimizer's trainable parameters, before the script can freeze any."""
         learnable = {id(each) for each in optimized_parameters([optimizer]) if each.requires_grad}
-        self._learnable[optimizer] = learnable
+        if here().n == 1 or not isinstance(optimizer, LBFGS):
+            self._learnable[optimizer] = learnable
         if any(isinstance(each, nn.Parameter) for each in optimized_parameters([optimizer])):
             self.loaders.begin_next_passes_whole()
 
     def on_step(self, optimizer: Optimizer, step: Callable[[], Any], closure: Any) -> Any:
         """Run the optimizer's `step`, or skip it while this worker catches up with the run."""
+        if isinstance(optimizer, LBFGS) and self._observes_process and here().n > 1:
+            self._leave_to_each_worker(optimizer)
+            with self.ignoring_steps():
+                return step()
         if not self._before_step(optimizer):
             return step()
         try:
@@ -133,6 +139,16 @@ class ScriptObserver:
             self._stepping = False
         self.after_step(optimizer)
         return result
+
+    def _leave_to_each_worker(self, optimizer: LBFGS) -> None:
+        """Let all workers make the steps of L-BFGS alone, from the model that they have trained."""
+        if self._thread is None:
+            raise curvature_error(optimizer)
+        ids = {*map(id, optimized_parameters([optimizer]))}
+        if self.training and ids & {*map(id, self.training.model.learnable)}:
+            self.merge()
+            if here().config.has_sites:  # each would fit the model to its own data
+                raise curvature_error(optimizer)
 
     def on_skipped_step(self, optimizer: Optimizer) -> None:
         """Count a step that a GradScaler has left out after an overflow, at this worker only."""
@@ -455,7 +471,8 @@ class ScriptObserver:
             self.compare_with_merged()
         if training is None or not self._is_call_from_script:
             return
-        if module is None or training.model.is_most_of_model(module):
+        is_first_save = saves and not training.is_saved and training.model.has_part(module)
+        if module is None or is_first_save or training.model.is_most_of_model(module):
             with self._in_decent_code():
                 training.load_averaged_model(saves)
 
@@ -648,6 +665,8 @@ class ScriptObserver:
         if (names := self.files.unchanged_since_catching_up()) and self.training is not None:
             self.training.gossip.warn(SAVED_MEANWHILE.format(worker=here().me, names=names))
         self.files.end(here().me if here().asked_for_rank else None)
+        if self.training is not None and self.training.has_lost_mean and is_main():
+            limits.fail(here(), SAVED_BEFORE)
 
     def _report_gain(self) -> None:
         """Tell the launcher the gain, with all that the script has done after its last step."""

@@ -62,10 +62,6 @@ SAVED_BEFORE = (
     "the script has saved a worker's own model, because the workers did not meet at that step. "
     "The merged model is in the run folder"
 )
-TESTED_BEFORE = (
-    "the script's last test was of one worker's model, because means over all workers had taken "
-    "too much time. Test the saved model again, or test less often"
-)
 
 
 class ScriptTraining:
@@ -91,6 +87,10 @@ class ScriptTraining:
         """whether it was merged before the script's last step; later steps do nothing"""
         self.merged_values: Snapshot | None = None
         """None before the merge, and if the script has ended with just its worker's last step"""
+        self.is_saved = False
+        """whether the script may have saved the model since the latest step"""
+        self.has_lost_mean = False
+        """whether its last save has waited in vain for the mean of all models"""
         self.gradient_factor = 1.0
         """makes up for accumulated batches that were left out"""
         self.gain: Gain | None = None
@@ -101,7 +101,6 @@ class ScriptTraining:
         self._numbers = loaders.numbers
         self._norm: GradientNorm | None = None  # once the script clips
         self._data_digest = 0  # of a recent step without a loader
-        self._is_saved = False  # since the latest step
         self._only_counts = False  # the present step
         self._own_batches = 1.0  # the share of the present step's batches
         self._slice = WHOLE  # of those
@@ -344,7 +343,7 @@ class ScriptTraining:
         has_trained = not self.skips_current_step
         share, loss = self._time_step(loss)
         self.gradient_factor = 1.0
-        self._is_saved = False
+        self.is_saved = False
         self.division.after_step()
         self._catch_up.record()
         self._numbers.notice_use(self.step)
@@ -591,7 +590,7 @@ class ScriptTraining:
 
     def load_averaged_model(self, saves: bool, is_likely: bool = True) -> None:
         """Load the workers' averaged parameters before the script evaluates or saves the model."""
-        self._is_saved |= saves
+        self.is_saved |= saves
         self._meet(saves, is_likely)
 
     def _while_meeting(self) -> list[int]:
@@ -605,10 +604,7 @@ class ScriptTraining:
         if self._meetings is not None and self._may_sync_model:
             with self._timing_peer_wait():
                 self.division.exchange_before_meeting()
-                is_last = self.step == self.framework.planned and isinstance(
-                    self._meetings, MeansOnDemand
-                )
-                self._meetings.sync_with_peers(is_needed or (is_last and is_likely), is_likely)
+                self._meetings.sync_with_peers(is_needed, is_likely)
                 if self._meetings.has_common_model and self.gossip.peer_session is not None:
                     self.gossip.peer_session.pool_norms()
             self._overlap.on_interruption()
@@ -671,10 +667,9 @@ class ScriptTraining:
         learnable = self.model.learnable
         own = [each.data for each in learnable]
         has_own_model = self._meetings is None or self._meetings.has_missed_mean
-        if self._meetings is not None and self._meetings.has_tested_own_model:
-            self.gossip.warn(TESTED_BEFORE)
-        if self._is_saved and has_own_model and self.gossip.peer_session is not None:
+        if self.is_saved and has_own_model and self.gossip.peer_session is not None:
             self.gossip.warn(SAVED_BEFORE)
+            self.has_lost_mean = self._meetings is not None and self._meetings.has_common_model
         is_changed = self._meetings is not None and not self._meetings.is_model_unchanged()
         views: dict[int, Tensor] = {}
         on_host: dict[int, Tensor] = {}
