@@ -38,8 +38,15 @@ if TYPE_CHECKING:
 )
 @click.option(
     "--rank",
-    metavar="N|all",
-    help="Rank of the merged LoRA adapter, or all for the exact mean.  [that of the first]",
+    default="all",
+    metavar="N|all|first",
+    help="Rank of the merged LoRA adapter. Only all gives the exact mean.  [all]",
+)
+@click.option(
+    "--same",
+    multiple=True,
+    type=click.Choice(["base", "scale"]),
+    help="What the adapters have in common, although their files do not show it. Repeatable.",
 )
 @click.option(
     "--base", type=FILE, metavar="FILE", help="The model from which all others were fine-tuned."
@@ -50,7 +57,8 @@ def merge(
     weights: str | None,
     method: str,
     options_: tuple[str, ...],
-    rank: str | None,
+    rank: str,
+    same: tuple[str, ...],
     base: Path | None,
 ) -> None:
     """Merge models of the same architecture, tensor by tensor: into their mean, or by another
@@ -104,9 +112,11 @@ def merge(
     from decent.merge_files.file_merge import merge_models
 
     def merge_files(files: Sequence[Path], target: Path, start: Path | None) -> MergedFile:
-        return merge_models(files, target, numbers, operator, start, wanted_rank)
+        return merge_models(files, target, numbers, operator, start, wanted_rank, same)
 
     card = adapters.merge_cards(models) if (models[0] / adapters.CARD).is_file() else None
+    if card is not None and all(adapters.read_card(each).fingerprint for each in models):
+        same = (*same, "base")  # `merge_cards` has compared their weights
     with explaining_write_errors(out):
         if folders:
             files, copied, warnings = folder_merge.merge_folders(models, out, base, merge_files)
@@ -139,15 +149,15 @@ def merge(
         click.echo(f"decent: warning: {message}", err=True)
 
 
-def _read_rank(text: str | None) -> Rank:
+def _read_rank(text: str) -> Rank:
     """Return the value of --rank. Raises ConfigError if it is not valid."""
-    if text is None:
+    if text == "first":
         return None
     if text == "all":
         return "all"
     if text.isdecimal() and int(text):
         return int(text)
-    message = f"--rank {text} is neither a number above 0 nor all"
+    message = f"--rank {text} is not a number above 0, all or first"
     raise ConfigError(message, remedy="give the rank of the merged adapter, as in --rank 16")
 
 
@@ -163,5 +173,3 @@ def _describe_adapter_merge(layers: MergedLayers) -> Iterator[str]:
         yield f"the LoRA layers have {ranks}, and lose {layers.lost:.1%} of the mean change{more}"
     if layers.error_of_factors is not None:
         yield f"the mean of the factors would have been {layers.error_of_factors:.1%} off"
-    if not layers.scales_are_known:
-        yield "the files do not give the scale alpha/r of the adapters; it was taken to be the same"

@@ -14,8 +14,9 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import pairwise
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 
@@ -169,7 +170,7 @@ def check_config_fits(config: AdapterConfig, model: Path, first: AdapterConfig) 
             raise ConfigError(f"{model.parent / ADAPTER_CONFIG} exists already", remedy=remedy)
     elif any(config.settings.get(key) != first.settings.get(key) for key in (*SCALING, *TARGETS)):
         message = f"the merged adapter needs another configuration than {first.path}"
-        raise ConfigError(message, remedy=remedy)
+        raise ConfigError(message, remedy=f"{remedy}, or try --rank first")
 
 
 def _check_supported(config: AdapterConfig) -> None:
@@ -207,44 +208,23 @@ def _normalise_setting(value: Any) -> Any:
     return value or None
 
 
-class _BaseModel(NamedTuple):
-    """The name and revision of an adapter's base model; "" where unknown."""
-
-    name: str
-    revision: str
-
-    def __str__(self) -> str:
-        return f"{self.name} (revision {self.revision})" if self.revision else self.name
-
-
-def _base_model(config: AdapterConfig) -> _BaseModel:
-    """Return the base model of an adapter.
-
-    The folder of a model differs between machines, so only the last part of its path counts.
-    """
+def _base_name(config: AdapterConfig) -> str:
+    """Return the name or the folder of an adapter's base model; empty if it is unknown."""
     path = str(config.settings.get("base_model_name_or_path") or "").replace("\\", "/").rstrip("/")
     cached = re.search(r"models--([^/]+)/snapshots/", path)  # in the cache of huggingface_hub
-    name = cached[1].rpartition("--")[2] if cached else path.rpartition("/")[2]
-    return _BaseModel(name, config.settings.get("revision") or "")
+    return cached[1].replace("--", "/") if cached else path
 
 
-def _are_different_bases(one: _BaseModel, other: _BaseModel) -> bool:
-    """Return whether two base models differ in name or revision, ignoring unknown fields."""
-    return any(a != b for a, b in zip(one, other, strict=True) if a and b)
-
-
-def find_other_bases(configs: Sequence[AdapterConfig]) -> list[str]:
-    """Return warnings about adapters that seem to have another base model than the first one."""
-    warnings = []
-    for config in configs[1:]:
-        first = _base_model(configs[0])
-        other = _base_model(config)
-        if _are_different_bases(first, other):
-            warnings.append(
-                f"{configs[0].path.parent} was trained on {first}, but {config.path.parent} on "
-                f"{other}; the merged adapter is for {first}"
-            )
-    return warnings
+def check_same_base(configs: Sequence[AdapterConfig]) -> None:
+    """Raise ModelError if two adapters name different base models, or different revisions."""
+    for read in (_base_name, lambda config: config.settings.get("revision")):
+        for first, other in pairwise(filter(read, configs)):
+            if read(first) != read(other):
+                raise ModelError(
+                    f"{first.path.parent} was trained on {read(first)}, but {other.path.parent} "
+                    f"on {read(other)}",
+                    remedy="if these are the same model under two names, add --same base",
+                )
 
 
 def with_targets_of_all(

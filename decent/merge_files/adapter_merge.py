@@ -5,12 +5,13 @@ these changes, cut to the rank of the first adapter or to another one. A layer t
 is not changed by it.
 
 The scale s follows from the adapters' configuration, or from a tensor `alpha` next to the factors.
-Other files, such as those of a run that trains an adapter, are assumed to have the same scale: then
-it makes no difference.
+Other files are merged only if they have the same scale, by their metadata or by the user's word.
+The result has to keep that scale, so only metadata let its rank grow.
 """
 
 from __future__ import annotations
 
+import json
 import math
 import re
 from collections.abc import Sequence
@@ -48,6 +49,7 @@ from decent.model.low_rank import (
 Rank = int | Literal["all"] | None
 """of a merged adapter: "all" keeps the exact mean, None is the rank of the first adapter"""
 
+OF_DIFFUSERS = "lora_adapter_metadata"
 OTHER_ADAPTERS = (
     r"\b(lora_magnitude_vector|dora_scale|lora_E|lora_mid|hada_w\w+|lokr_w\w+|vera_lambda_\w+"
     r"|b?oft_\w+)\b"
@@ -102,7 +104,8 @@ class Adapter:
             return self.config.scale(layer.module)
         if layer.alpha in self:
             return float(self.model.tensor(layer.alpha)) / self.rank(layer)
-        return None
+        is_of_diffusers = self.model.path.name.startswith("pytorch_lora_weights")
+        return 1.0 if is_of_diffusers and OF_DIFFUSERS not in self.model.metadata else None
 
     def dtypes(self, layer: LoraLayerNames) -> set[torch.dtype]:
         """Return the dtypes of a layer's factors."""
@@ -169,7 +172,6 @@ class MergedLayers:
 
     layers: list[MergedLayer]
     config: AdapterConfig | None
-    scales_are_known: bool
 
     @property
     def tensors(self) -> dict[str, Tensor]:
@@ -235,16 +237,19 @@ def merge_layers(
     weights: Sequence[float],
     configs: Sequence[AdapterConfig],
     rank: Rank = None,
+    is_same_scale: bool = False,
 ) -> MergedLayers:
     """Merge these low-rank layers of `models`. There is a configuration for each model, or none."""
+    is_scale_kept = False
     if configs:
         adapters = [Adapter(*each) for each in zip(models, configs, strict=True)]
     else:
-        _check_metadata(models)
+        in_metadata = _scaling_in_metadata(models)
+        is_scale_kept = rank in (None, "all") if in_metadata else is_same_scale and not rank
         _check_no_experts(layers, models[0])
         adapters = [Adapter(model, None) for model in models]
         layers = [_with_factors_in_order(layer, models) for layer in layers]
-    ranks = {layer: _choose_rank(layer, adapters, rank) for layer in layers}
+    ranks = {layer: _choose_rank(layer, adapters, rank, is_scale_kept) for layer in layers}
     config = None
     if configs:
         config = with_targets_of_all(configs, [layer.module for layer in layers])
@@ -255,7 +260,7 @@ def merge_layers(
     pool = ThreadPoolExecutor(torch.get_num_threads(), "", torch.set_num_threads, (1,))
     with torch_threads(1), pool as threads:
         merged = [*threads.map(merge, layers, ranks.values())]
-    return MergedLayers(merged, config, adapters[0].scale(layers[0]) is not None)
+    return MergedLayers(merged, config)
 
 
 def _name_in_base_model(name: str) -> str:
@@ -296,25 +301,43 @@ def _with_factors_in_order(layer: LoraLayerNames, models: Sequence[MergeInput]) 
     return layer
 
 
-def _check_metadata(models: Sequence[MergeInput]) -> None:
-    """Raise ModelError if the adapters' diffusers metadata differ in rank or alpha."""
+def metadata_for_all_ranks(models: Sequence[MergeInput]) -> dict[str, str]:
+    """Return the metadata of diffusers, if any, for the sum of the ranks and the same scale."""
+    scaling = _scaling_in_metadata(models)
+    settings = json.loads(models[0].metadata.get(OF_DIFFUSERS, "{}"))
+    for key, value in scaling.items():
+        name = key.rpartition(".")[2]
+        is_root = "alpha" in name and scaling.get(key.removesuffix(name) + "use_rslora")
+        factor = math.sqrt(len(models)) if is_root else len(models)
+        if isinstance(value, dict):
+            settings[key] = {module: each * factor for module, each in value.items()}
+        elif name in ("r", "lora_alpha"):
+            settings[key] = value * factor
+    return {OF_DIFFUSERS: json.dumps(settings)} if scaling else {}
+
+
+def _scaling_in_metadata(models: Sequence[MergeInput]) -> dict[str, Any]:
+    """Return the ranks and alphas in diffusers' metadata. Raises ModelError if they differ."""
     found = []
     for model in models:
         with ModelError.about(model.path, remedy="save the adapter again"):
-            text = model.metadata.get("lora_adapter_metadata", "{}")
+            text = model.metadata.get(OF_DIFFUSERS, "{}")
             settings = msgspec.json.decode(text, type=dict[str, Any])
         found.append({k: v for k, v in settings.items() if k.rpartition(".")[2] in SCALING})
         if found[-1] != found[0]:
             message = f"{models[0].path} and {model.path} have different ranks or alphas"
             raise ModelError(message, remedy="merge each adapter into its base model instead")
+    return found[0]
 
 
-def _choose_rank(layer: LoraLayerNames, adapters: Sequence[Adapter], rank: Rank) -> int:
+def _choose_rank(
+    layer: LoraLayerNames, adapters: Sequence[Adapter], rank: Rank, is_scale_kept: bool
+) -> int:
     """Return the rank of a merged layer."""
     owners = [adapter for adapter in adapters if layer.a in adapter]
     ranks = [owner.rank(layer) for owner in owners]
     if None in [owner.scale(layer) for owner in owners]:
-        _check_equal_scales(layer, adapters, rank)
+        _check_equal_scales(layer, adapters, is_scale_kept)
     if rank == "all":
         return sum(ranks)
     if rank is not None:
@@ -323,12 +346,17 @@ def _choose_rank(layer: LoraLayerNames, adapters: Sequence[Adapter], rank: Rank)
     return ranks[0] if first is None else first.rank(layer.module)
 
 
-def _check_equal_scales(layer: LoraLayerNames, adapters: Sequence[Adapter], rank: Rank) -> None:
+def _check_equal_scales(
+    layer: LoraLayerNames, adapters: Sequence[Adapter], is_scale_kept: bool
+) -> None:
     """Raise an error unless a LoRA layer's unknown scale can be taken as equal in all adapters."""
     remedy = "give the folders of the adapters, each with its adapter_config.json"
     first, *others = adapters
-    if rank is not None:
-        raise ConfigError("--rank needs the scale of the adapters, which is unknown", remedy=remedy)
+    if not is_scale_kept:
+        raise ModelError(
+            f"{first.model.path} does not record the scale alpha/r, which this merge needs",
+            remedy=f"{remedy}. If all have the same alpha and r, add --same scale --rank first",
+        )
     for other in others:
         for one, two in ((first, other), (other, first)):
             if layer.a not in one:

@@ -17,7 +17,7 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
@@ -38,7 +38,7 @@ from decent.merge import Mean, Merge, average, check_weights
 from decent.merge.joint import Joint, Relations
 from decent.merge_files.adapter_config import (
     check_config_fits,
-    find_other_bases,
+    check_same_base,
     read_configs,
     write_config,
 )
@@ -48,6 +48,7 @@ from decent.merge_files.adapter_merge import (
     copies_of_base,
     find_layers,
     merge_layers,
+    metadata_for_all_ranks,
 )
 from decent.merge_files.meanings import align_labels_and_tokens
 from decent.merge_files.merge_inputs import MergeInput, align_names, open_tensors, weight_files
@@ -104,6 +105,7 @@ def merge_models(
     operator: Merge | None = None,
     base: Path | None = None,
     rank: Rank = None,
+    same: Collection[str] = (),
 ) -> MergedFile:
     """Merge the models in `paths` into the file `out`.
 
@@ -111,20 +113,23 @@ def merge_models(
     `weights`, by default equal ones, or that of a joint `operator`; some operators also need the
     `base`, the model from which all were fine-tuned. Models of a weight above 0 must have the same
     tensor names, ties, shapes and dtypes. Only their low-rank layers may differ: `rank` is that of
-    the merged ones. Raises ModelError, and then leaves `out` as it was.
+    the merged ones. `same` has "base" or "scale" if the adapters agree in that although their files
+    do not show it. Raises ModelError, and then leaves `out` as it was.
     """
     all_weights = [1.0] * len(paths) if weights is None else list(weights)
     check_weights(all_weights, len(paths))
     used = [path for path, weight in zip(paths, all_weights, strict=True) if weight]
     used_weights = [weight for weight in all_weights if weight]
     configs = read_configs(used)
+    if "base" not in same:
+        check_same_base(configs)
     if base is not None:
         used.append(base)
     with ExitStack() as stack:
         models = [MergeInput(path, open_tensors(path, stack)) for path in used]
         align_names(models)
         start = models.pop() if base is not None else None
-        warnings = [*find_other_bases(configs), *align_labels_and_tokens(models)]
+        warnings = align_labels_and_tokens(models)
         merged: dict[str, Tensor] = {}
         ties = models[0].ties
         metadata = models[0].metadata
@@ -133,13 +138,15 @@ def merge_models(
             if isinstance(operator, Joint):
                 message = f"method {operator.name!r} cannot merge adapters, such as LoRA"
                 raise ModelError(message, remedy="use the mean, with weights if needed")
-            layers = merge_layers(names, models, used_weights, configs, rank)
+            layers = merge_layers(names, models, used_weights, configs, rank, "scale" in same)
             if layers.config is not None:
                 check_config_fits(layers.config, out, configs[0])
+            elif rank == "all":
+                metadata = {**metadata, **metadata_for_all_ranks(models)}
             merged = layers.tensors | copies_of_base(models)
             models = [model.without(merged) for model in models]
             start = None  # only other methods than the mean need it
-        elif rank is not None:
+        elif isinstance(rank, int):
             message = "--rank is for LoRA adapters, and these models have none"
             raise ConfigError(message, remedy="leave it out")
         merger = _TensorMerger(models, used_weights, operator or Mean(), start)

@@ -24,7 +24,7 @@ def adapter(folder: str, **changes: Any) -> None:
     Path(folder, "tokenizer.json").write_text(folder)
 
 
-@pytest.mark.parametrize(("rank", "expected"), [(None, 2), ("3", 3), ("all", 4)])
+@pytest.mark.parametrize(("rank", "expected"), [("first", 2), ("3", 3), (None, 4)])
 def test_a_folder_comes_out(rank: str | None, expected: int, here: Path) -> None:
     adapter("one")
     adapter("two")
@@ -51,12 +51,24 @@ def test_files_that_describe_a_run_are_not_copied(here: Path) -> None:
     assert names == ["adapter_config.json", "adapter_model.safetensors"]
 
 
-def test_another_base_model_is_a_warning(here: Path) -> None:
+def test_another_base_model_is_refused_unless_it_is_called_the_same(here: Path) -> None:
     adapter("one", base_model_name_or_path="org/small")
-    adapter("two", base_model_name_or_path="org/large")
+    adapter("two", base_model_name_or_path="/data/small")
     done = decent("merge", "one", "two", "-o", "both")
-    assert done.exit_code == 0
-    assert done.stderr.startswith("decent: warning: ")
+    assert (done.exit_code, Path("both").exists()) == (2, False)
+    assert "--same base" in done.stderr
+    assert decent("merge", "one", "two", "-o", "both", "--same", "base").exit_code == 0
+
+
+def test_unknown_scales_are_refused_unless_they_are_called_the_same(here: Path) -> None:
+    for name in ("one", "two"):
+        adapter(name)
+        Path(name, "adapter_config.json").unlink()
+    for options in ([], ["--rank", "first"], ["--same", "scale"]):
+        done = decent("merge", "one", "two", "-o", "both", *options)
+        assert (done.exit_code, Path("both").exists()) == (2, False)
+    remedy = done.stderr.split()[-4:]
+    assert decent("merge", "one", "two", "-o", "both", *remedy).exit_code == 0
 
 
 @pytest.mark.parametrize(

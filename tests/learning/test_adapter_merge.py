@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from decent.errors import ConfigError, InputError, ModelError
 from decent.merge import get
 from decent.merge_files.file_merge import MergedFile, merge_models
-from decent.model.model_file import load_state, save_model
+from decent.model.model_file import load_metadata, load_state, save_model
 
 State = dict[str, Tensor]
 MODULES = ("embed", "deep.first", "deep.last", "conv")
@@ -306,7 +306,7 @@ def plain(folder: Path, *states: State, **options: Any) -> State:
     for k, state in enumerate(states):
         save_file(state, folder / f"{k}.safetensors")
     files = [folder / f"{k}.safetensors" for k in range(len(states))]
-    merge_models(files, folder / "merged.safetensors", **options)
+    merge_models(files, folder / "merged.safetensors", same=["scale"], **options)
     return load_file(folder / "merged.safetensors")
 
 
@@ -418,17 +418,30 @@ def test_a_file_needs_a_configuration_that_fits(tmp_path: Path) -> None:
         merge_models(files, tmp_path / "other.safetensors", rank=3)
 
 
-def test_other_base_models_are_a_warning(tmp_path: Path) -> None:
-    names = {
-        "a": "/data/llama",
-        "b": "org/llama",
-        "c": "/x/models--org--llama/snapshots/12ab",
-        "d": "org/mistral",
-    }
-    folders = {k: write(tmp_path / k, base_model_name_or_path=name) for k, name in names.items()}
-    alike = merge([folders[k] for k in "abc"], tmp_path / "alike")
-    assert alike.warnings == []
-    assert len(merge([*folders.values()], tmp_path / "all").warnings) == 1
+@pytest.mark.parametrize(
+    ("name", "revision", "is_same"),
+    [
+        ("org/llama/", None, True),
+        ("/x/models--org--llama/snapshots/12ab", "v1", True),
+        (None, None, True),
+        ("org/llama", "v2", False),
+        ("org/mistral", None, False),
+        ("other/llama", None, False),
+        ("/data/llama", None, False),
+    ],
+)
+def test_other_base_models_are_refused(
+    name: str | None, revision: str | None, is_same: bool, tmp_path: Path
+) -> None:
+    folders = [
+        write(tmp_path / "unnamed"),
+        write(tmp_path / "a", base_model_name_or_path="org/llama", revision="v1"),
+        write(tmp_path / "b", base_model_name_or_path=name, revision=revision),
+    ]
+    if not is_same:
+        with pytest.raises(ModelError, match="was trained on"):
+            merge(folders, tmp_path / "out")
+    merge(folders, tmp_path / "out", same=[] if is_same else ["base"])
 
 
 def test_metadata_of_diffusers_with_another_scale_are_refused(tmp_path: Path) -> None:
@@ -438,6 +451,26 @@ def test_metadata_of_diffusers_with_another_scale_are_refused(tmp_path: Path) ->
         save_file(factors(), path, {"lora_adapter_metadata": json.dumps(settings)})
     with pytest.raises(ModelError):
         merge_models(files, tmp_path / "out")
+
+
+@pytest.mark.parametrize("use_rslora", [False, True])
+def test_an_exact_merge_keeps_the_scale_in_metadata_of_diffusers(
+    use_rslora: bool, tmp_path: Path
+) -> None:
+    def change(path: Path) -> torch.Tensor:
+        found = json.loads(load_metadata(path)["lora_adapter_metadata"])
+        state = load_file(path)
+        rank = found["unet.rank_pattern"]["first"]
+        assert rank == len(state[A])
+        return found["unet.lora_alpha"] / rank ** (1 - use_rslora / 2) * state[B] @ state[A]
+
+    settings = {"r": 4, "rank_pattern": {"first": 2}, "lora_alpha": 3, "use_rslora": use_rslora}
+    text = json.dumps({f"unet.{key}": value for key, value in settings.items()})
+    files = [tmp_path / f"{k}.safetensors" for k in range(3)]
+    for path in files:
+        save_file(factors(), path, {"lora_adapter_metadata": text})
+    merge_models(files, tmp_path / "out", rank="all")
+    torch.testing.assert_close(change(tmp_path / "out"), sum(map(change, files)) / 3)
 
 
 def test_adapters_of_experts_are_refused(peft: Any, tmp_path: Path) -> None:
@@ -463,5 +496,7 @@ def test_a_layer_may_be_used_twice(tmp_path: Path) -> None:
     for k, names in enumerate((("one", "two"), ("two", "one"))):
         model = nn.ModuleDict(dict.fromkeys(names, shared))
         save_model(tmp_path / f"{k}.safetensors", model)
-    merge_models([tmp_path / f"{k}.safetensors" for k in range(2)], tmp_path / "out")
+    merge_models(
+        [tmp_path / f"{k}.safetensors" for k in range(2)], tmp_path / "out", same=["scale"]
+    )
     assert load_state(tmp_path / "out").keys() == model.state_dict().keys()
