@@ -25,6 +25,9 @@ UNDECODED = re.compile("[\udc80-\udcff]")
 """what Python's "surrogateescape" makes of an invalid byte"""
 SAMPLE = 1 << 16
 """bytes at the start of a file that are enough for `is_text`"""
+FOR_TRAINING = {"train", "training"}
+FOR_TEST = {"test", "testing", "val", "valid", "validation", "dev", "eval", "evaluation"}
+"""names of the splits of a data set, in those of its files and folders"""
 
 
 class NotUtf8(ConfigError):

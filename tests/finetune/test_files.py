@@ -6,6 +6,7 @@ import bz2
 import gzip
 import json
 import lzma
+import shutil
 import tracemalloc
 import warnings
 import zipfile
@@ -170,3 +171,28 @@ def test_data_are_not_held_in_memory(tmp_path: Path, suffix: str) -> None:
         tracemalloc.stop()
     assert 0.05 < sum(len(sample.text) for sample in samples) / path.stat().st_size < 0.2
     assert peak < path.stat().st_size / 4
+
+
+SPLITS = [
+    ("train.jsonl", "test.jsonl validation.jsonl Dev.jsonl"),
+    ("chat_train.jsonl more.jsonl", "chat_val.jsonl"),
+    ("data/train-00000-of-00001.jsonl", "data/test-00000-of-00001.jsonl"),
+    ("train/a.jsonl train_val.jsonl", "eval/a.jsonl train_test_split/test.jsonl"),
+    ("chats.jsonl blood_test.jsonl contest.jsonl", "test.jsonl valid/a.jsonl test_2.jsonl"),
+    ("test.jsonl", ""),
+]
+
+
+@pytest.mark.parametrize("is_zip", [False, True])
+@pytest.mark.parametrize(("used", "skipped"), SPLITS)
+def test_files_for_a_test_are_not_trained_on(
+    tmp_path: Path, used: str, skipped: str, is_zip: bool
+) -> None:
+    folder = tmp_path / "test"
+    for name in f"{used} {skipped}".split():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(json.dumps({"text": name}))
+    data = Path(shutil.make_archive(str(folder), "zip", folder)) if is_zip else folder
+    reader = rows.RowReader()
+    assert sorted(row["text"] for _, row in reader.read(data)) == sorted(used.split())
+    assert reader.skipped.counts[rows.TESTS] == len(skipped.split())

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from decent.experts.data import metadata
 from decent.files import text_files
+from decent.files.text_files import FOR_TEST, FOR_TRAINING
 from decent.inputs.tables.notes import Notes
 
 SUFFIXES = (
@@ -31,9 +32,6 @@ SUFFIXES = (
 """of files that are images"""
 CAPTIONS = (".txt", ".caption")
 LABEL = ".cls"
-FOR_TRAINING = {"train", "training"}
-FOR_TEST = {"test", "testing", "val", "valid", "validation", "dev", "eval", "evaluation"}
-"""names of folders, and beginnings of the names of tar files"""
 SHOWN = 5
 """names that a remark lists"""
 OF_SYSTEMS = (

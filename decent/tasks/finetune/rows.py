@@ -27,7 +27,7 @@ import fsspec
 from decent.errors import TaskError
 from decent.extras import import_extra
 from decent.files import text_files
-from decent.files.text_files import Opener
+from decent.files.text_files import FOR_TEST, FOR_TRAINING, Opener
 from decent.inputs.tables.named import TOO_LONG, Table
 from decent.inputs.tables.notes import BadLine, Notes
 from decent.inputs.tables.rows import NOT_JSON, read_json_lines
@@ -44,6 +44,7 @@ CONTINUES = "decent.continues"
 ONE_VALUE = re.compile(r"\[\s*\{(?!.*\]\s*\n\s*\S)|[\[{][ \t]*\n")
 """the start of a list of rows, or of a value on several lines"""
 TABLES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet", ".arrow")
+TESTS = "files for a test or validation"
 DESCRIPTIONS = re.compile(r"(readme|licen[cs]e)(\.\w+)?|dataset_infos?\.json", re.IGNORECASE)
 """files that describe the tables next to them"""
 
@@ -71,6 +72,19 @@ def find_files(root: Path) -> list[Path]:
     if not found:
         raise TaskError(f"the folder {root} has no files", remedy="check task.data")
     return found
+
+
+def find_test_files(paths: Collection[PurePath]) -> set[PurePath]:
+    """Return those of these relative `paths` that belong to a test split, unless all do.
+
+    A name such as `test` or `dev-001` counts anywhere. Next to files for training, so does any
+    word, as in `chat_val.jsonl`.
+    """
+    words = {each: {*re.split("[^a-z]", each.as_posix().lower())} for each in paths}
+    found = {e for e in paths if FOR_TEST & {*re.split(r"[/.]|[-_]?\d", e.as_posix().lower())}}
+    if any(each & FOR_TRAINING for each in words.values()):
+        found |= {e for e in paths if words[e] & FOR_TEST and not words[e] & FOR_TRAINING}
+    return found if len(found) < len(paths) else set()
 
 
 def dataset_bytes(data: Data) -> int:
@@ -127,12 +141,13 @@ class RowReader:
             or (path.name == "state.json" and any(path.parent.glob("*.arrow")))
         ]
         saved = [each for each in saved if not any(other in each.parents for other in saved)]
-        yield from saved
-        has_tables = any(suffix in TABLES for path in files for suffix in path.suffixes)
-        for path in files:
-            if any(folder in path.parents for folder in saved):
-                continue
-            if has_tables and path != root and DESCRIPTIONS.fullmatch(path.name):
+        files = [path for path in files if not any(folder in path.parents for folder in saved)]
+        has_tables = saved or any(suffix in TABLES for path in files for suffix in path.suffixes)
+        tests = find_test_files([path.relative_to(root) for path in saved + files])
+        for path in saved + files:
+            if path.relative_to(root) in tests:
+                self.skipped.counts[TESTS] += 1
+            elif has_tables and path != root and DESCRIPTIONS.fullmatch(path.name):
                 self.skipped.counts[f"the file {path.name}"] += 1
             else:
                 yield path
@@ -145,8 +160,12 @@ class RowReader:
             yield from self._read_splits(_import_datasets(path.name).Dataset.from_file(str(path)))
         elif suffix == ".zip":
             archive = fsspec.filesystem("zip", fo=str(path), skip_instance_cache=True)
-            for member in sorted(archive.find("")):
-                if not any(part.startswith((".", "__MACOSX")) for part in member.split("/")):
+            members = [e for e in archive.find("") if not re.search(r"(^|/)(\.|__MACOSX)", e)]
+            tests = find_test_files([*map(PurePath, members)])
+            for member in sorted(members):
+                if PurePath(member) in tests:
+                    self.skipped.counts[TESTS] += 1
+                else:
                     self._begin_file(member)
                     opener = partial(archive.open, member)
                     yield from self._read_file(PurePath(member), opener, f"{path}, {member}")
@@ -180,7 +199,8 @@ class RowReader:
     def _read_splits(self, loaded: Any) -> Iterator[Row]:
         """Yield the rows of a `Dataset`, or of the split for training in a `DatasetDict`."""
         if isinstance(loaded, dict):
-            chosen = next((name for name in loaded if "train" in name), next(iter(loaded)))
+            first = min(loaded, key=FOR_TEST.__contains__)
+            chosen = next((name for name in loaded if "train" in name), first)
             for name in loaded.keys() - {chosen}:
                 self.skipped.counts[f"the split {name}"] += len(loaded[name])
             loaded = loaded[chosen]
