@@ -23,13 +23,14 @@ from sklearn.datasets import load_digits
 
 from decent import config
 from decent.errors import RuntimeFault
-from decent.experts.folder import store
+from decent.experts.folder import manifest, store
 from decent.experts.launch.common_run import common_run
 from decent.experts.launch.mirror import PIECE_BYTES, LocalFiles, mirror
 from decent.experts.launch.remote_host import HostLost, RemoteHost
 from decent.experts.model import settings
 from decent.files.digests import check_digest, remove_with_digest, writing_in_place
 from decent.inputs.host_list import Host
+from decent.learning.shards import divide_evenly
 
 SSH = """#!/bin/sh
 [ $1 = -G ] && echo hostname 127.0.0.1 && exit
@@ -270,6 +271,31 @@ def test_hosts_get_latents_and_no_pictures_and_changed_pictures_are_noticed(star
     assert settings.read_settings(OUT).sampling.shift == 3
     shutil.copy("photos/0/0.bmp", "photos/1/1.bmp")
     assert "photos have changed" in " ".join(decent("experts", "run", "job.toml").stderr.split())
+
+
+@pytest.mark.real
+@pytest.mark.long
+def test_a_host_gets_only_the_latents_that_it_trains_on(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(RemoteHost, "clean_up", lambda host: None, raising=False)
+    job = SETTINGS.replace('"none"', '"pca:4", flip = true').replace("000,", ",")
+    Path("job.toml").write_text(job.replace("2400", "20"))
+    done = decent("experts", "run", "job.toml", "--hosts", "a,b")
+    assert done.exit_code == 0, done.stderr
+    divided = manifest.read(OUT)
+    for name in ("common", "expert_0", "expert_1", "expert_2", "router"):
+        assert np.isfinite(store.record(OUT / name).loss)
+    for position, host in enumerate("ab"):
+        [folder] = Path(host).glob(".decent/experts/*/ensemble")
+        needed = {*divided.training()[divide_evenly(len(divided.training()), 2, 0)[position]]}
+        for name in re.findall(rf"{host} trains (\w+)", done.output):
+            is_own = np.char.add("expert_", divided.clusters().astype(str)) == name
+            needed |= {*(divided.training() if name == "router" else np.flatnonzero(is_own))}
+        for file in ("latents.npy", "varied_latents.npy"):
+            there = np.load(folder / file)
+            assert {*np.nonzero(~np.isnan(there))[0]} == needed
+            assert (there[[*needed]] == np.load(OUT / file)[[*needed]]).all()
 
 
 @pytest.mark.parametrize(("workers", "steps", "factor"), [(1, 3200, 1), (8, 800, 8**0.5)])

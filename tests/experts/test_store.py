@@ -197,3 +197,11 @@ def test_other_folders_are_refused(tmp_path: Path) -> None:
         store.open_pipeline(tmp_path)
     with pytest.raises(ModelError, match="folder that decent has written"):
         store.load(tmp_path)
+
+
+@pytest.mark.parametrize("name", ["expert_0", "router", "latent"])
+def test_diffusers_does_not_load_a_network_with_random_weights(home: Path, name: str) -> None:
+    diffusers = pytest.importorskip("diffusers")
+    for kind in (diffusers.UNet2DModel, diffusers.AutoencoderKL):
+        with pytest.raises(OSError, match="decent experts export"):
+            kind.from_pretrained(home / name)

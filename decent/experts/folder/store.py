@@ -1,6 +1,7 @@
 """Reads and writes the networks in an ensemble's folder.
 
-The names are those of a diffusers pipeline, but diffusers itself cannot load the folder.
+The names are those of a diffusers pipeline, but diffusers itself cannot load the folder. It would
+give a network random weights, so an index of shards in each folder makes it fail.
 
     DIR/settings.toml  manifest.json  partition.safetensors  latent/  features/      by `partition`
         common/  expert_0/ … expert_{K−1}/  router/  student/  dense/  dense_time/   by training
@@ -53,13 +54,14 @@ from decent.experts.model.records import read_record as record
 from decent.experts.model.settings import Settings
 from decent.experts.model.strategy import Strategy
 from decent.files import digests
-from decent.files.writing import write_stored
+from decent.files.writing import write_json, write_stored
 from decent.inputs import trust
 from decent.model.devices import find_device
 from decent.model.model_file import load_metadata, load_state, save_model
 from decent.model.vector import learnable_parameters
 
 TEXT = "text"
+NOT_FOR_DIFFUSERS = {"metadata": {}, "weight_map": {"": "first run `decent experts export`"}}
 __all__ = [
     "CONFIG",
     "DENSE",
@@ -91,6 +93,7 @@ def save(folder: Path, module: nn.Module, description: NetworkRecord) -> Network
         base = digests.compute_digest(folder.parent / PRETRAINED / WEIGHTS)
         frozen = module.state_dict().keys() - learnable_parameters(module).keys() - {"no_caption"}
     save_model(folder / WEIGHTS, module, without=frozen)
+    write_json(folder / f"{WEIGHTS}.index.json", NOT_FOR_DIFFUSERS)
     digest = digests.compute_digest(folder / WEIGHTS)
     complete = msgspec.structs.replace(description, base=base, place=place, digest=digest)
     with digests.updating_digest(folder / CONFIG):

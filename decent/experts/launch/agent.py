@@ -14,10 +14,12 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from itertools import compress
 from multiprocessing.connection import Connection
 from pathlib import Path
 
 import msgspec
+import numpy as np
 
 from decent.errors import DecentError, RuntimeFault, describe_exception
 from decent.experts.folder.partition import open_partition
@@ -26,7 +28,7 @@ from decent.experts.launch.mirror import LocalFiles
 from decent.experts.model.records import COMMON, is_trained
 from decent.files.records import Status
 from decent.files.run_folder import RunFolder
-from decent.files.writing import folder_lock, is_locked, read_json
+from decent.files.writing import folder_lock, is_locked, read_json, replacing_atomically
 from decent.launcher import hosts
 from decent.launcher.servers import accepts_connections
 from decent.model.devices import find_devices
@@ -59,6 +61,18 @@ class Agent(LocalFiles):
         except DecentError as error:
             return str(error)
         return ""
+
+    def lacking_rows(self, name: str, shape: list[int], rows: list[int]) -> list[int]:
+        """Return those `rows` of the latents in a file that have not arrived. They are NaN."""
+        if not self._path(name).exists():
+            with replacing_atomically(self._path(name)) as temporary:
+                np.lib.format.open_memmap(temporary, "w+", np.float32, (*shape,)).fill(np.nan)
+        last = np.load(self._path(name), "r").reshape(shape[0], -1)[rows, -1]
+        return [*compress(rows, np.isnan(last))]
+
+    def write_rows(self, name: str, rows: list[int], data: bytes) -> None:
+        stored = np.load(self._path(name), "r+")
+        stored[rows] = np.frombuffer(data, np.float32).reshape(-1, *stored.shape[1:])
 
     def listen(self, port: int) -> None:
         """Accept connections at a `port` if that is free, until the next call; none for 0."""

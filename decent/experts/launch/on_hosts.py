@@ -22,10 +22,11 @@ import numpy as np
 
 from decent.errors import RuntimeFault
 from decent.experts.data import decoding
+from decent.experts.encoding.latent_files import LATENTS, TESTS, VARIED
 from decent.experts.folder.partition import FEATURES, LABELS, open_partition
 from decent.experts.launch.agent import ENSEMBLE, HOME, POLL_S
 from decent.experts.launch.common_run import common_run
-from decent.experts.launch.mirror import LocalFiles, mirror, newest_checkpoint
+from decent.experts.launch.mirror import PIECE_BYTES, LocalFiles, mirror, newest_checkpoint
 from decent.experts.launch.parallel import needs_training, run_folder
 from decent.experts.launch.remote_host import HostLost, RemoteHost
 from decent.experts.model.records import COMMON, ROUTER, SINGLE_MODELS, expert_name
@@ -36,6 +37,7 @@ from decent.inputs import toml
 from decent.inputs.host_list import Host
 from decent.launcher import hosts as ssh
 from decent.launcher.rendezvous import RendezvousAddress
+from decent.learning.shards import divide_evenly
 from decent.transport.versions import OWN
 
 WORK = "training/hosts"
@@ -155,15 +157,27 @@ class JobOnHosts:
             raise HostLost(f"it has {version}, and this machine {OWN}")
         (self._folder / USED).mkdir(exist_ok=True)
         (self._folder / USED / host.name).write_text(f"~/{HOME}/{host.job}")
-        unneeded = {*self._networks, *SINGLE_MODELS, *NOT_FOR_TRAINING}
+        unneeded = {*self._networks, *SINGLE_MODELS, *NOT_FOR_TRAINING, LATENTS, VARIED, TESTS}
         self._tell(f"{host.name}: sending the partition")
         mirror(self._here, host, sorted({each.name for each in self._folder.iterdir()} - unneeded))
+        self._send_latents(host, [])
         for name in LABELS, decoding.FILE:  # if latents are stored, no host needs the pictures
             if host.problem_with_data():
                 self._tell(f"{host.name}: sending the {'labels' if name == LABELS else 'data'}")
                 mirror(LocalFiles(self._folder_with(name)), host, [name])
         if problem := host.problem_with_data():
             raise HostLost(problem)
+
+    def _send_latents(self, host: RemoteHost, rows: list[int]) -> None:
+        """Send those latents of the samples `rows` that the host lacks."""
+        for name in LATENTS, VARIED:
+            if (self._folder / name).exists():
+                stored = np.load(self._folder / name, "r")
+                lacking = host.lacking_rows(name, stored.shape, rows)
+                size = max(1, PIECE_BYTES // stored[0].nbytes)
+                for start in range(0, len(lacking), size):
+                    piece = lacking[start : start + size]
+                    host.write_rows(name, piece, stored[piece].tobytes())
 
     def _folder_with(self, name: str) -> Path:
         """Return a folder with the labels or all data, as a partition reads them from its own."""
@@ -199,10 +213,14 @@ class JobOnHosts:
             return
         rendezvous = str(address._replace(name=f"{self._name_job()}-{out}"))
         token = ssh.token_for(self._rendezvous)
+        samples = self._divided.manifest.training()
+        shares = divide_evenly(len(samples), workers, tables["seed"])  # as `Expert.data` does
 
         def work(host: RemoteHost, position: int) -> None:
             first = sum(each.workers for each in hosts[:position])
             options = ["--place", f"{first}-{first + host.workers - 1}", "--rendezvous", rendezvous]
+            own = np.concatenate(shares[first : first + host.workers])
+            self._send_latents(host, samples[own].tolist())
             host.remove(COMMON)
             host.gossip(out, toml.dumps(tables), options, token)
             if problem := self._follow(host, COMMON, lambda: None):
@@ -287,6 +305,10 @@ class JobOnHosts:
 
         verb = "continues" if newest_checkpoint(self._here.names(checkpoints)) else "trains"
         self._tell(f"{host.name} {verb} {name}")
+        rows = self._divided.manifest.training()
+        if name not in (COMMON, ROUTER):
+            [rows] = np.nonzero(self._divided.manifest.clusters() == self._networks.index(name))
+        self._send_latents(host, rows.tolist())
         host.remove(name)
         mirror(self._here, host, unfinished)
         host.train(name, self._device, slot)
