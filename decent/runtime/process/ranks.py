@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from torch.distributed import TCPStore
 from torch.multiprocessing.spawn import ProcessContext, ProcessException, spawn
 
 from decent.files.worker_log import say
@@ -21,7 +22,7 @@ from decent.runtime.shared.assignment import WorkerAssignment
 from decent.runtime.shared.processes import FAILED
 from decent.runtime.shared.waiting import Reminder
 from decent.runtime.world import World
-from decent.system import cards
+from decent.system import WINDOWS, cards, sockets
 
 Main = Callable[[int, WorkerAssignment], None]
 POLL_S = 1.0
@@ -35,10 +36,8 @@ def running_other_ranks(world: World, main: Main) -> Iterator[None]:
 
     If the block ends without an error, it waits for the other ranks; otherwise it ends them.
     """
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
-    os.environ.update({"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)})
+    store = _serve_store_on_loopback()
+    os.environ.update({"MASTER_ADDR": sockets.LOOPBACK, "MASTER_PORT": str(store.port)})
     cards.set_visible_gpus((world.here or range(world.n)).index(world.me), world.ranks)
     assignment: WorkerAssignment = {
         "me": world.me,
@@ -64,6 +63,26 @@ def running_other_ranks(world: World, main: Main) -> Iterator[None]:
         ended.set()
         for process in others.processes:
             process.kill()
+
+
+def _serve_store_on_loopback() -> TCPStore:
+    """Start the store that `init_process_group` will share: its own would accept other machines.
+
+    Gloo and NCCL are kept on the loopback interface too.
+    """
+    for name, address in sockets.interfaces().items():
+        if address == sockets.LOOPBACK and not WINDOWS:
+            os.environ.setdefault("GLOO_SOCKET_IFNAME", name)
+            os.environ.setdefault("NCCL_SOCKET_IFNAME", name)
+    listener = socket.create_server((sockets.LOOPBACK, 0))
+    place = listener.getsockname()
+    return TCPStore(
+        *place,
+        is_master=True,
+        multi_tenant=True,
+        master_listen_fd=listener.detach(),
+        use_libuv=not WINDOWS,
+    )
 
 
 def _wait_for_ranks(world: World, others: ProcessContext) -> None:
