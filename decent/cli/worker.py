@@ -81,6 +81,7 @@ def worker(
     from decent.launcher.rendezvous import RendezvousAddress
     from decent.launcher.resume import former_workers
     from decent.system import fork_server, jobs
+    from decent.transport.rendezvous_server import is_loopback
 
     address = rendezvous or default_rendezvous(os.environ)
     if address is None:
@@ -94,6 +95,8 @@ def worker(
     token = os.environ.get("DECENT_TOKEN", "")
     if attached:
         token = hosts.read_token(die_with_parent=attached == "ray")
+    elif not token and is_loopback(meeting.host):
+        token = hosts.token_of_user()
     common_folder: Path | None = None
     if all_hosts:
         command = ["decent", "launch", "--hosts", all_hosts]

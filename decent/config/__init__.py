@@ -236,8 +236,8 @@ class RuntimeTable(Strict, frozen=True):
     default it is detected."""
     machine: str = ""
     """Display name of this machine. The default is its host name."""
-    encrypt: bool = False
-    """Also encrypt messages within this machine."""
+    encrypt: bool = True
+    """Encrypt messages within this machine too, so that its other users cannot join or read."""
     insecure: bool = False
     """Turn off all encryption. A configuration that sets this also needs --insecure."""
     keys: str | None = None
@@ -395,11 +395,6 @@ class Config(Strict, frozen=True):
             )
         if self.runtime.record:
             self._check_record()
-        if self.runtime.encrypt and self.runtime.insecure:
-            message = "runtime.encrypt and runtime.insecure are both true"
-            raise ConfigError(
-                message, remedy="remove one of them", key="runtime.insecure", value=True
-            )
 
     def _averaging_keys(self) -> Keys:
         """Return the keys that say how workers average."""

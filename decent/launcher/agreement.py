@@ -45,6 +45,7 @@ MAY_DIFFER = (
     "runtime.announce",
     "runtime.checkpoint_s",
     "runtime.device",
+    "runtime.encrypt",
     "runtime.gpus_per_worker",
     "runtime.host",
     "runtime.keys",

@@ -162,7 +162,8 @@ class AssignedWorkers:
         """Return `config` with an address that others can connect to. Raises ConfigError if the run
         needs a token and has none."""
         config = with_reachable_host(config, self.host, self.rendezvous.host)
-        if configured.uses_encryption(config, topology) and not (self.token or topology.keys):
+        is_open = not (self.token or topology.keys or config.runtime.insecure)
+        if is_open and not configured.on_one_machine(config, topology):
             raise ConfigError(
                 f"a rendezvous server at {self.rendezvous} needs a secret token, as anyone in the "
                 "network can reach it",

@@ -24,6 +24,7 @@ from typing import IO
 from decent.errors import ConfigError, RuntimeFault
 from decent.files.reminders import reminding
 from decent.files.run_folder import RunFolder
+from decent.files.writing import folder_lock, write_secret
 from decent.inputs.host_list import Host
 from decent.inputs.trust import TRUSTED
 from decent.runtime.shared.processes import FAILED, MISUSED
@@ -158,6 +159,22 @@ def new_rendezvous(host: str) -> str:
 def token_for(rendezvous: str | None) -> str:
     """Return a run's secret: a new one, unless the user's `rendezvous` may be a relay with one."""
     return (rendezvous and os.environ.get("DECENT_TOKEN")) or secrets.token_urlsafe(24)
+
+
+def token_of_user() -> str:
+    """Return the token of this user's runs on this machine, which keeps its other users out."""
+    file = Path.home() / ".decent/token"
+    try:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        with folder_lock(file.parent, wait=True):
+            if not file.exists():
+                write_secret(file, secrets.token_urlsafe(24).encode())
+            return file.read_text("ascii")
+    except OSError as error:
+        remedy = "set DECENT_TOKEN for all workers to what `decent keygen --token` prints"
+        raise ConfigError(
+            f"cannot keep a token in {file}: {error.strerror}", remedy=remedy
+        ) from None
 
 
 def ssh_command(host: str, module: Sequence[str], folder: str = ".") -> list[str]:

@@ -67,7 +67,7 @@ def check_machine(
         raise ConfigError(message, remedy=f"give numbers from 0 to {topology.n - 1}")
     host = host and own_address(host)
     distributed = len(workers) < topology.n or not configured.on_one_machine(config, topology)
-    yield _check_software(config.runtime.encrypt or (distributed and not config.runtime.insecure))
+    yield _check_software((config.runtime.encrypt or distributed) and not config.runtime.insecure)
     yield _check_processor(config, len(workers))
     devices = _check_devices(config)
     yield devices

@@ -1,8 +1,8 @@
 """Derives a worker's settings, address and keys from the configuration of a run.
 
-Connections between machines are encrypted, unless `runtime.insecure` is set. Connections that stay
-on one machine are not, unless `runtime.encrypt` is set. The public keys are those in the topology.
-If it lists none, each worker makes a new pair when it starts, and publishes only the public key.
+Connections are encrypted, unless `runtime.insecure` is set. Those on one machine are too, because
+its other users can reach a loopback port. The public keys are those in the topology. If it lists
+none, each worker makes a new pair when it starts, and publishes only the public key.
 """
 
 from __future__ import annotations

@@ -144,7 +144,6 @@ def test_the_configuration_is_prepared() -> None:
     ("settings", "words"),
     [
         (["workers=1", "topology.name=ring"], "2 or more"),
-        (["runtime.encrypt=true"], "encrypted"),
         (["runtime.host=0.0.0.0"], "encrypted"),
     ],
 )
@@ -163,7 +162,7 @@ def test_runs_that_cannot_have_a_proxy_are_refused(settings: list[str], words: s
         (["--loss-within", "0"], "--loss-within"),
         (["no-such"], "'no-such'"),
         (["script.py"], "decent launch"),
-        (["--set", "runtime.encrypt=true"], "encrypted"),
+        (["--set", "runtime.host=0.0.0.0"], "encrypted"),
     ],
 )
 def test_invalid_arguments_are_refused_before_anything_is_written(

@@ -62,13 +62,6 @@ def test_other_hosts_are_allowed_with_encryption(here: Path, engine: Engine) -> 
     assert not engine.config.runtime.insecure
 
 
-def test_insecure_and_encrypt_exclude_each_other(here: Path, engine: Engine) -> None:
-    done = decent("launch", "--insecure", "--set", "runtime.encrypt=true")
-    assert done.exit_code == 2
-    assert "runtime.encrypt" in done.stderr
-    assert "runtime.insecure" in done.stderr
-
-
 @pytest.mark.parametrize(
     ("lines", "words"),
     [

@@ -144,7 +144,7 @@ CHANGES = [
     Change("runtime.host=localhost"),
     Change("runtime.announce=localhost"),
     Change("runtime.machine=desk"),
-    Change("runtime.encrypt=true"),
+    Change("runtime.encrypt=false"),
     Change("runtime.insecure=true", RING, keeps_context=True),
     Change("runtime.keys=keys"),
     Change("runtime.port=20000"),

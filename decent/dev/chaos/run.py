@@ -64,10 +64,11 @@ def chaos_config(config: Config, settings: FaultSettings, shared_memory: bool = 
             f"the round-based method {config.method.name} ends when a worker is lost",
             remedy="remove method.name, or give it slow links in decent simulate",
         )
+    config = replace(config, runtime=replace(config.runtime, encrypt=False))
     if configured.uses_encryption(config, topology):
         raise ConfigError(
             "cannot inject faults: this run is encrypted, so its messages cannot pass a proxy",
-            remedy="remove runtime.encrypt, and let the workers listen on 127.0.0.1",
+            remedy="let the workers listen on 127.0.0.1",
         )
     config = paced_config(config, settings, shared_memory)
     ends = Counter(fault.worker for fault in faults_for_run(config, settings) if fault.kind in RARE)
