@@ -10,6 +10,7 @@ The others decide:
 - `loaders.py`: which passes train: those whose batches a step has followed
 - `losses/`: whether the loss compares samples, and whether each of its terms is a mean, a sum or a
   penalty on weights
+- `sums/`: which variables of the script sum over samples, and have to be completed
 - `own_steps.py`: when a script without an optimizer of torch has made a step
 - `random_numbers.py`: which random numbers are common, and which a worker's own;
   `runtime/training_process/unseeded.py` adds the generators that have no seed

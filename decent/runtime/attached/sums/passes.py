@@ -1,0 +1,239 @@
+"""Watch the variables of a script that begin at 0, and complete those that sum over samples."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass, field
+from numbers import Integral, Real
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from decent.runtime.attached.sums.gains import PATIENCE, Batch, Gains, Kind, Scalar
+from decent.runtime.attached.sums.variables import Path, Variables
+
+MOST_VALUES = 10_000
+"""A larger array holds data or weights."""
+TORCH_SUM = 2
+"""torch's number for the reduction "sum\""""
+
+
+@dataclass
+class Sum:
+    """A variable that began at 0 by this `measure`."""
+
+    path: Path
+    measure: Callable[[Any], Any]
+    gains: Gains = field(default_factory=Gains)
+    before: Any = 0
+    """its measure before the present batch"""
+    owed: Any = 0
+    """what the other workers' samples would have added, and decent has not added yet"""
+
+    def advance(self, value: Any, share: float) -> Any:
+        """Return the gain on a `share` of a batch. A tensor is not read, so no GPU is awaited."""
+        now = self.measure(value)
+        is_reset = 1 * (abs(now) < abs(now - self.before))
+        gain = now - (1 - is_reset) * self.before
+        self.owed = (1 - is_reset) * self.owed + gain * (1 / share - 1)
+        self.before = now
+        return gain
+
+    def complete(self, value: Any) -> Any:
+        """Return `value` with what is owed, in its own type."""
+        if isinstance(value, Tensor):
+            added = (self.owed.round() if _is_integer(value) else self.owed).to(value.dtype)
+        else:
+            added = round(float(self.owed)) if _is_integer(value) else float(self.owed)
+        self.owed = self.owed - added
+        self.before = self.before + added
+        return value + added
+
+
+class ReadNumbers:
+    """Records the numbers that a script takes from tensors, for one step at a time."""
+
+    def __init__(self) -> None:
+        self._numbers = set[float]()
+        self._originals: dict[str, Any] = {}
+
+    def start(self) -> None:
+        self.stop()
+        self._numbers = set()
+        for name in ("item", "__int__", "__float__"):
+            self._originals[name] = getattr(Tensor, name)
+            setattr(Tensor, name, self._recording(self._originals[name]))
+
+    def stop(self) -> set[float] | None:
+        """Return the numbers since `start`; None if that was not called."""
+        originals, self._originals = self._originals, {}
+        for name, original in originals.items():
+            setattr(Tensor, name, original)
+        return self._numbers if originals else None
+
+    def _recording(self, read: Callable[[Tensor], Any]) -> Callable[[Tensor], Any]:
+        def record(tensor: Tensor) -> Any:
+            number = read(tensor)
+            self._numbers.add(number)
+            return number
+
+        return record
+
+
+READS = ReadNumbers()
+
+
+class PassSums:
+    """The sums that a script keeps over the passes of one loader, which may be `in_order`."""
+
+    def __init__(self, in_order: bool = False) -> None:
+        self.whole_because = ""
+        """why the samples of a batch cannot be divided"""
+        self.adds_batches = False
+        """whether the script has to get every batch of a step"""
+        self._in_order = in_order
+        self._sums: list[Sum] = []
+        self._empty = set[Path]()  # dictionaries, which get their sums with the first batch
+        self._batches = 0
+        self._was_whole = True
+        self._loss: tuple[Tensor, bool] | None = None
+        self._began_s = 0.0
+
+    @property
+    def needs_other_size(self) -> bool:
+        """True while a variable has to be seen on a batch of another size."""
+        return any(each.gains.needs_other_size for each in self._sums)
+
+    def begin_pass(self) -> None:
+        """Note the values with which a pass begins."""
+        self._loss = None
+        with closing(Variables()) as variables:
+            if not self._batches:
+                found = [each for path, value in variables for each in _sums_of(path, value)]
+                self._sums = [each for each in found if each.measure(variables[each.path]) == 0]
+                self._empty = {p for p, each in variables if isinstance(each, dict) and not each}
+            for each in self._sums:
+                each.before = each.measure(variables[each.path])
+                each.owed = 0
+
+    def on_loss(self, loss: Tensor, is_sum: bool) -> None:
+        """Note a loss on the present batch."""
+        self._loss = loss.detach(), is_sum
+
+    def after_batch(self, size: int, whole: int, width: int = 1) -> None:
+        """Complete the sums, after the script has got `size` samples of a `whole` batch.
+
+        Each has `width` values.
+        """
+        now_s = time.perf_counter()
+        batch = Batch(size, now_s - self._began_s, {}, READS.stop())
+        self._batches += self._loss is not None
+        may_show_more = size < whole or not self._was_whole or self._batches <= PATIENCE
+        if (self._sums or self._empty) and self._batches and not self.whole_because:
+            with closing(Variables()) as variables:
+                self._add_new_entries(variables)
+                for each in self._sums:
+                    if (value := variables[each.path]) is None:
+                        continue
+                    gain = each.advance(value, size / whole)
+                    if each.gains.kind is Kind.UNKNOWN and may_show_more and self._loss:
+                        if gain and not batch.scalars:
+                            batch.scalars.update(self._scalars(variables, width))
+                        self._observe(variables, each, float(gain), batch)
+                    if each.gains.kind is Kind.SAMPLES and size < whole and _is_number(value):
+                        variables[each.path] = each.complete(value)
+            self._sums = [each for each in self._sums if each.gains.kind is not Kind.OTHER]
+            if may_show_more and any(each.gains.needs_read_numbers for each in self._sums):
+                READS.start()
+        self._was_whole = size == whole
+        self._loss = None
+        self._began_s = now_s
+
+    def _add_new_entries(self, variables: Variables) -> None:
+        for path, value in variables if self._empty else ():
+            if {path[:-1], path[:-2]} & self._empty:
+                self._sums += _sums_of(path, value)
+        self._empty = set()
+
+    def _observe(self, variables: Variables, watched: Sum, gain: float, batch: Batch) -> None:
+        """Judge a variable by its latest `gain`, and ask for whole batches if it needs them."""
+        value = variables[watched.path]
+        gains = watched.gains
+        latest = value[-1] if type(value) is list and value else value
+        gains.add(gain, batch, _is_integer(value), is_array=hasattr(latest, "dtype"))
+        counts_samples = gain == batch.size > 1
+        because = ""
+        if _is_number(value):
+            self.adds_batches |= bool(gain) and gains.follows_loss
+            if gains.kind is Kind.UNCLEAR:
+                because = "decent cannot tell whether {} is a sum over samples"
+            elif counts_samples and self._in_order and self._batches == 1:
+                because = "{} follows the place in a loader that is not shuffled"
+        elif gains.kind is Kind.SAMPLES or (counts_samples and self._batches == 1):
+            because = "{} collects something of every sample"
+        elif gains.kind is Kind.UNCLEAR or not gains.has_grown:
+            gains.kind = Kind.OTHER  # lists are mostly logs
+        if because:
+            self.whole_because = because.format(variables.describe(watched.path))
+
+    def _scalars(self, variables: Variables, width: int) -> dict[Any, Scalar]:
+        """Return the numbers that the script may have added, or multiplied by the batch's size."""
+        assert self._loss is not None
+        loss, is_sum = self._loss
+        found: dict[Any, Scalar] = {"one": Scalar(1, None), "width": Scalar(width, None)}
+        found["loss"] = Scalar(loss.item(), is_sum)
+        for path, value in variables:
+            if _is_number(value) and not _is_integer(value):
+                node = getattr(value, "grad_fn", None)
+                reduction = getattr(node, "_saved_reduction", 0)  # private, as in `losses.scale`
+                adds_samples = node and (is_sum or "Sum" in node.name() or reduction == TORCH_SUM)
+                found[path] = Scalar(float(_total(value)), adds_samples)
+        return found
+
+
+def _sums_of(path: Path, value: Any) -> list[Sum]:
+    """Return the ways in which a variable could be a sum."""
+    if type(value) is list and len(value) <= MOST_VALUES and all(map(_is_number, value)):
+        return [Sum(path, _total), Sum(path, _rows)]
+    return [Sum(path, _total)] if _is_number(value) or _is_small_array(value) else []
+
+
+def _total(value: Any) -> Any:
+    """Return a copy of a number, or the sum of the numbers in an array or a list; else 0."""
+    if _is_small_array(value):
+        return (value.detach() if isinstance(value, Tensor) else value).sum()
+    if type(value) is list:
+        return sum(float(_total(each)) for each in value if _is_number(each))
+    return value if _is_number(value) else 0
+
+
+def _rows(value: Any) -> int:
+    """Count the entries of a list, and of the arrays and lists in it."""
+    entries = value if type(value) is list else []
+    return sum(len(e) if getattr(e, "ndim", 0) or type(e) is list else 1 for e in entries)
+
+
+def _is_small_array(value: Any) -> bool:
+    if type(value) is np.ndarray:
+        return value.dtype.kind in "iuf" and value.size <= MOST_VALUES
+    if type(value) is not Tensor or value.layout is not torch.strided or value.is_nested:
+        return False
+    is_odd = value.is_complex() or value.is_meta or value.is_quantized or value.itemsize == 1
+    return not is_odd and value.numel() <= MOST_VALUES
+
+
+def _is_number(value: Any) -> bool:
+    if type(value) in (Tensor, np.ndarray):
+        return _is_small_array(value) and math.prod(value.shape) == 1
+    return issubclass(type(value), Real) and not isinstance(value, bool)
+
+
+def _is_integer(value: Any) -> bool:
+    if isinstance(value, Tensor):
+        return not value.is_floating_point()
+    return value.dtype.kind != "f" if type(value) is np.ndarray else isinstance(value, Integral)

@@ -1,0 +1,103 @@
+"""Read and write the variables of a script's own code, while that waits for its next batch.
+
+A sum over a pass lives in such a variable, and no call of torch shows it. So this is the one place
+that looks at frames of the stack, as a debugger does. tests/attached/test_sums.py checks it.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import inspect
+import os
+import sys
+from argparse import Namespace
+from collections.abc import Iterator
+from functools import cache
+from types import CodeType, FrameType, SimpleNamespace
+from typing import Any
+
+from torch.utils.data import Dataset
+
+from decent.runtime.shared.project import package_of_file
+
+DEPTH = 3
+"""names in a path, as in `meters["loss"].sum`"""
+MOST_ENTRIES = 64
+"""A larger dictionary holds data."""
+Path = tuple[Any, ...]
+"""the code of a function or module, the name of one of its variables, and keys or attributes"""
+
+
+class Variables:
+    """The variables of all calls of the user's own code that are under way."""
+
+    def __init__(self) -> None:
+        self._frames: dict[CodeType, FrameType] = {}
+        self._read: dict[CodeType, Any] = {}
+        frame = inspect.currentframe()
+        while frame is not None:
+            if _is_own_file(frame.f_code.co_filename):
+                self._frames.setdefault(frame.f_code, frame)
+            frame = frame.f_back
+
+    def __iter__(self) -> Iterator[tuple[Path, Any]]:
+        for code in self._frames:
+            yield from _walk((code,), self._names(code))
+
+    def __getitem__(self, path: Path) -> Any:
+        """Return the value at `path`; None if there is none."""
+        value = self._names(path[0]).get(path[1]) if path[0] in self._frames else None
+        for key in path[2:]:
+            value = _entries(value).get(key)
+        return value
+
+    def __setitem__(self, path: Path, value: Any) -> None:
+        if len(path) > 2:
+            _entries(self[path[:-1]])[path[-1]] = value
+            return
+        frame = self._frames[path[0]]
+        frame.f_locals[path[1]] = value
+        if sys.version_info < (3, 13):  # where a function's `f_locals` are a copy
+            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)
+
+    def describe(self, path: Path) -> str:
+        """Name a variable, and the line at which its code waits."""
+        name = ".".join(map(str, path[1:]))
+        file = os.path.basename(path[0].co_filename)
+        return f"`{name}` in the loop at {file}:{self._frames[path[0]].f_lineno}"
+
+    def close(self) -> None:
+        """Empty those copies, which would keep the tensors of this step alive during the next."""
+        for code, names in self._read.items():
+            if code.co_flags & inspect.CO_OPTIMIZED and isinstance(names, dict):
+                names.clear()
+
+    def _names(self, code: CodeType) -> Any:
+        if code not in self._read:
+            self._read[code] = self._frames[code].f_locals
+        return self._read[code]
+
+
+@cache
+def _is_own_file(name: str) -> bool:
+    return not name.startswith("<frozen") and package_of_file(os.path.abspath(name)) is None
+
+
+def _entries(value: Any) -> dict[Any, Any]:
+    """Return what a small dictionary holds, or an object that is not a library's."""
+    if isinstance(value, dict):
+        return value if len(value) <= MOST_ENTRIES else {}
+    kind = type(value)
+    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
+    is_own = kind.__module__ == "__main__" or (file is not None and _is_own_file(file))
+    if (is_own and not issubclass(kind, Dataset)) or kind in (Namespace, SimpleNamespace):
+        return getattr(value, "__dict__", {})
+    return {}
+
+
+def _walk(path: Path, entries: Any) -> Iterator[tuple[Path, Any]]:
+    for key, value in [*entries.items()]:
+        if not str(key).startswith("_"):
+            yield (*path, key), value
+            if len(path) < DEPTH:
+                yield from _walk((*path, key), _entries(value))
