@@ -115,6 +115,10 @@ class ConfigError(InputError):
     """A key or value of a configuration, or an option of a command, cannot be used."""
 
 
+class DataDiffer(ConfigError):
+    """The workers of a script have different training sets, which are not declared private."""
+
+
 class TopologyError(InputError):
     """A graph of workers, its rates or its file cannot be used."""
 

@@ -173,9 +173,9 @@ class WorkTable(Strict, frozen=True):
     """With private data, how many sites may go on while others are missing. 0 needs all."""
     missing_s: Positive = 600.0
     """Seconds for which sites with private data wait for a missing one, before the run fails."""
-    batches: Literal["auto", "whole"] = "auto"
-    """Whether the workers of an unchanged script divide each batch ("auto") or take "whole"
-    batches."""
+    batches: Literal["auto", "whole", "parts"] = "auto"
+    """Whether the workers of an unchanged script divide each batch where that is right ("auto"),
+    take "whole" batches, or take "parts" and leave the script's sums over a pass as they are."""
     until: datetime | None = None
     """Deadline for training, such as 2027-01-31T07:00:00."""
     loss: Literal["auto", "mean", "sum"] = "auto"

@@ -18,6 +18,7 @@ from pathlib import Path
 import msgspec
 
 from decent.config import Config
+from decent.errors import DataDiffer
 from decent.files import digests, hidden, script_logs
 from decent.files.records import Fault, Outcome, Status, WorkerResult
 from decent.files.run_folder import MERGED, RunFolder
@@ -490,6 +491,8 @@ class Supervisor:
         secrets = credentials.secrets_in_arguments(self._assigned.script.arguments)
         reason = reason._replace(text=credentials.hide_secrets(reason.text, secrets))
         process.status["state"] = "dead"
+        if reason.input_error is DataDiffer:  # which a worker finds when all are ready
+            started = any(each.status["step"] for each in self.processes)
         if reason.input_error is not None and not started:
             self._check_sites()  # other classes are the reason for another shape
             raise reason.input_error(reason.text)

@@ -7,8 +7,10 @@ No sample is loaded, because that may be random, take long, or open files before
 from __future__ import annotations
 
 import hashlib
+import inspect
 import re
-from collections.abc import Iterator
+import zlib
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 from pathlib import PurePath
@@ -55,11 +57,15 @@ def fingerprint(data: Any) -> int:
 def fingerprint_of_attributes(data: Any) -> int:
     """Hash a few rows of the arrays, lists and tables that a data set of any class holds.
 
-    This sees more than `fingerprint`, but an attribute may be a cache, which differs between
-    workers with the same data. So it is only a reason for a warning.
+    This sees more than `fingerprint`, which is also used while caches in attributes are filled.
     """
     words = " ".join(_attributes_as_strings(data, DEPTH)).encode(errors="replace")
     return int.from_bytes(hashlib.blake2b(words, digest_size=6).digest())
+
+
+def fingerprint_of_samples(samples: list[Any]) -> int:
+    """Hash a few values of `samples` that have been loaded."""
+    return 1 + zlib.crc32(" ".join(_sample_as_strings(samples)).encode(errors="replace"))
 
 
 def _attributes_as_strings(data: Any, depth: int) -> Iterator[str]:
@@ -70,7 +76,7 @@ def _attributes_as_strings(data: Any, depth: int) -> Iterator[str]:
             samples = data.iloc[[*rows]].to_numpy() if is_table else [data[row] for row in rows]
             if not any(each is None for each in samples):  # as in a cache that is being filled
                 yield from (word for each in samples for word in _sample_as_strings(each))
-        elif type(data).__module__ == "datasets.arrow_dataset" or type(data) is Subset:
+        elif type(data).__module__ == "datasets.arrow_dataset":
             yield str(fingerprint(data))
         elif depth:
             for each in _parts_of(data):
@@ -78,16 +84,21 @@ def _attributes_as_strings(data: Any, depth: int) -> Iterator[str]:
 
 
 def _parts_of(data: Any) -> Iterator[Any]:
-    """Yield the data sets that `data` joins, or what it holds with a row for each sample."""
+    """Yield the data sets that `data` joins, or what it reads: rows of samples, and file names."""
     if isinstance(data, ConcatDataset):
         yield from data.datasets
         return
-    for value in vars(data).values():
+    if isinstance(data, Subset):
+        yield data.dataset
+        return
+    outside = inspect.getclosurevars(type(data).__getitem__)
+    for value in [*vars(data).values(), *outside.nonlocals.values(), *outside.globals.values()]:
         is_group = isinstance(value, dict | tuple) and len(value) != len(data)
         values = value.values() if isinstance(value, dict) else value
         for each in islice(values, VALUES) if is_group else [value]:
             with suppress(Exception):
-                if isinstance(each, Dataset) or len(each) == len(data):
+                has_names = isinstance(each, list) and isinstance(each[0], str | PurePath)
+                if isinstance(each, Dataset) or has_names or len(each) == len(data):
                     yield each
 
 
@@ -97,8 +108,9 @@ def _sample_as_strings(value: Any) -> Iterator[str]:
         value = value.reshape(-1)[:VALUES].tolist()
     if isinstance(value, str | PurePath):
         yield re.split(r"[/\\]", str(value))[-1]
-    elif isinstance(value, list | tuple | dict):
-        for each in islice(value.values() if isinstance(value, dict) else value, VALUES):
+    elif isinstance(value, list | tuple | Mapping):
+        values = [*islice(value.values(), VALUES)] if isinstance(value, Mapping) else value
+        for each in values[:: max(1, len(values) // VALUES)]:
             yield from _sample_as_strings(each)
     else:
         yield from _rounded_numbers(value.item() if isinstance(value, np.generic) else value)

@@ -86,7 +86,7 @@ def test_a_habit_is_served(project: Project, habit: str) -> None:
     both.check_divided(2)
     both.check_saved_is_merged()
     assert run.summary["notices"] == []
-    assert "cover only this worker's samples" in run.log(0)
+    assert "estimated from this worker's samples" in run.log(0)
 
 
 def test_a_plateau_of_the_training_loss_is_that_of_all_workers(project: Project) -> None:
@@ -110,14 +110,6 @@ def test_all_take_the_rate_of_the_first_worker(project: Project) -> None:
     both = Comparison(project, SLOW + script)
     assert agreement.OTHER_RATE in both.run_together(2).log(0)
     assert both.together.noted("lr", 1)[-10:] == pytest.approx([0.03] * 10)
-
-
-def test_different_batches_are_named(project: Project) -> None:
-    unseeded = "torch.Generator().manual_seed(os.getpid())"
-    loader = f"toy.data.DataLoader(toy.rows(), 8, True, generator={unseeded})"
-    run = Comparison(project, SLOW + changed(PLAIN, LOADER, loader)).run_together(2)
-    assert agreement.OTHER_BATCH in run.log(0)
-    assert run.summary["notices"] == [agreement.OTHER_BATCH]
 
 
 def test_the_same_whole_batches_are_named(project: Project) -> None:

@@ -107,45 +107,10 @@ def test_a_resumed_run_has_its_split(project: Project) -> None:
     assert others == [first] * 3
 
 
-LEAKS = {
-    "a subset": "toy.data.Subset(toy.rows(), train), 8, True",
-    "a class of the script": "Own(train), 8, True",
-    "a sampler": "toy.rows(), 8, sampler=toy.data.SubsetRandomSampler(train)",
-}
-SECRET_SPLIT = """
-import random, toy
-toy.Sums.pause_s = 0.005
-train = random.Random().sample(range(120), 96)
-class Own:
-    def __init__(self, chosen):
-        self.rows = [*map(toy.rows().__getitem__, chosen)]
-    def __len__(self):
-        return len(self.rows)
-    def __getitem__(self, index):
-        return self.rows[index]
-"""
-
-
-@pytest.mark.long(unless=["a subset"])
-@pytest.mark.real
-@pytest.mark.parametrize("leak", LEAKS)
-def test_a_split_that_cannot_be_seeded_is_named(project: Project, leak: str) -> None:
-    script = SECRET_SPLIT + changed(PLAIN, LOADER, f"toy.data.DataLoader({LEAKS[leak]})")
-    notices = Comparison(project, script).run_together(2).summary["notices"]
-    assert (agreement.OTHER_BATCH if leak == "a sampler" else agreement.OTHER_DATA) in notices
-
-
 @pytest.mark.real
 def test_data_that_cannot_be_compared_are_named(project: Project) -> None:
     script = changed(PLAIN, LOADER, "[*toy.loader('in order', 8)]")
     assert agreement.DATA_UNSEEN in Comparison(project, script).run_together(2).log(0)
-
-
-@pytest.mark.real
-def test_private_data_may_differ(project: Project) -> None:
-    loader = f"toy.data.DataLoader({LEAKS['a subset']})"
-    both = Comparison(project, SECRET_SPLIT + changed(PLAIN, LOADER, loader))
-    assert agreement.OTHER_DATA not in both.run_together(2, "work.data=private").summary["notices"]
 
 
 EVALUATES_FIRST = {

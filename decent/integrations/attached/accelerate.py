@@ -114,6 +114,7 @@ class _Hooks:
             is_divided = training is not None and training.split_mode is SplitMode.ACCUMULATION
             if training is None or not is_divided or not self._trains_on(loader):
                 yield batch
+                self._script.loaders.complete_sums()  # its last batch is followed by no request
                 continue
             accelerator = self._accumulating
             size = accelerator.gradient_accumulation_steps

@@ -6,36 +6,25 @@ import math
 from collections import defaultdict, deque
 from collections.abc import Mapping
 
-from decent.errors import ConfigError
+from decent.errors import ConfigError, DataDiffer
 from decent.worker.parts.positions import PeerProgress
 from decent.worker.wire.messages import Job, PartStage, StepFacts
 
 NAMES = "batch size", "number of batches in a step", "number of steps"
-"""of the fields of a `Job`"""
+"""of the first fields of a `Job`"""
 REMEMBERED = 1024
 """steps by which a peer may lag, and still be compared"""
 SAME_FOR = 16
 """steps for which whole batches may be the same, apart from those that were loaded in advance"""
-BATCH_DIGESTS = 2**33
-DATA_DIGESTS = 2**20
-"""`StepFacts.batch` holds one digest of each kind: that of the batch in its lower bits"""
-OTHER_BATCH = (
-    "the workers have different batches at the same step, so some samples are used twice, and "
-    "others not at all. If the sampler holds a random split, validation results may be too good. "
-    "Give it a fixed seed, and let no worker skip batches by itself"
-)
-OTHER_DATA = (
-    "the workers have different training sets. If they come from a random split of the same data, "
-    "each worker trains on the others' validation samples, and validation results are too good. "
-    "Give the split a fixed seed. If the data are meant to differ, use --private"
-)
+OTHER_BATCH = "the workers get different batches at the same step"
+SEED_THE_ORDER = "give the loader's order a fixed seed that does not depend on the rank"
 DATA_UNSEEN = (
-    "decent cannot compare the workers' training sets. If the script splits its data at random, "
-    "give that split a fixed seed"
+    "decent cannot compare the workers' training sets. If the script splits a list of files, "
+    "sort that list first"
 )
 SAME_BATCH = (
-    "the workers train on the same samples, so the further ones do not help. Load the batches with "
-    "a DataLoader, or draw them with the global generator of torch, NumPy or random"
+    "the workers train on the same samples, so the further ones do not help. Shuffle the data with "
+    "a DataLoader, or with the global generator of torch, NumPy or random"
 )
 OTHER_RATE = (
     "the script has set different learning rates at the workers, perhaps from their own training "
@@ -49,23 +38,20 @@ OTHER_NUMBERS = (
     "the workers have drawn different random numbers between two passes. They now get a common "
     "seed after each pass, so later draws differ from those alone"
 )
-NEVER_REPAIRED = OTHER_BATCH, OTHER_DATA, SAME_BATCH
 
 
 class StepAgreement:
-    """Compares the steps of worker `me` with those that its peers report.
+    """Compares the steps of worker `me` with those that its peers report."""
 
-    `data` is a digest of its training set; 0 if that is unknown or private.
-    """
-
-    def __init__(self, me: int, data: int = 0) -> None:
+    def __init__(self, me: int) -> None:
         self.latest: StepFacts | None = None
         self.rate_factor = 1.0
         """turns this worker's learning rate into that of the eldest worker"""
+        self.has_same_batches = False
+        """whether the latest batch that was compared is the peer's too"""
         self.diverged = set[int]()
         """the positions in `StepFacts.numbers` that have differed"""
         self._me = me
-        self._data = data % DATA_DIGESTS
         self._own: dict[int, StepFacts] = {}
         self._heard: dict[int, int] = {}  # each peer's latest step
         self._waiting = defaultdict[int, deque[StepFacts]](lambda: deque(maxlen=REMEMBERED))
@@ -80,7 +66,6 @@ class StepAgreement:
 
     def record(self, facts: StepFacts) -> None:
         """Remember a step of this worker."""
-        facts = facts._replace(batch=self._data * BATCH_DIGESTS + facts.batch)
         self.latest = facts
         self._own[facts.step] = facts
         if len(self._own) > REMEMBERED:
@@ -121,12 +106,10 @@ class StepAgreement:
     def _compare_batches(
         self, worker: int, ours: StepFacts, theirs: StepFacts, is_whole: bool, ahead: int
     ) -> list[str]:
-        data = {each.batch // BATCH_DIGESTS for each in (ours, theirs)}
-        if len(data) > 1:
-            return [] if 0 in data else [OTHER_DATA]
-        if not (ours.batch % BATCH_DIGESTS and theirs.batch % BATCH_DIGESTS):
+        if not (ours.batch and theirs.batch):
             return []
-        if (ours.batch == theirs.batch) != is_whole:
+        self.has_same_batches = ours.batch == theirs.batch
+        if self.has_same_batches != is_whole:
             self._wrong_since.pop(worker, None)
             return []
         steps = ours.step - self._wrong_since.setdefault(worker, ours.step)
@@ -149,7 +132,7 @@ class StepAgreement:
 def check_jobs(me: int, own: Job, others: Mapping[int, Job]) -> None:
     """Raise ConfigError, with both values, if another worker's job differs from the `own`."""
     for worker, job in others.items():
-        for name, ours, theirs in zip(NAMES, own, job, strict=True):
+        for name, ours, theirs in zip(NAMES, own, job, strict=False):
             if ours and theirs and ours != theirs:
                 raise ConfigError(
                     f"the {name} is {ours} at worker {me}, but {theirs} at worker {worker}, so "
@@ -157,6 +140,19 @@ def check_jobs(me: int, own: Job, others: Mapping[int, Job]) -> None:
                     remedy="give all machines the same settings, and turn off any automatic choice "
                     "of the batch size. decent gives a smaller card a smaller part by itself",
                 )
+
+
+def check_data(me: int, own: Job, others: Mapping[int, Job]) -> None:
+    """Raise DataDiffer if another worker's training set differs from the `own`."""
+    for worker, job in others.items():
+        if own.data and job.data and own.data != job.data:
+            raise DataDiffer(
+                f"workers {min(me, worker)} and {max(me, worker)} have different training sets, so "
+                "each might train on the other's validation samples",
+                remedy="sort lists of files, as in sorted(os.listdir(…)), give random splits a "
+                "fixed seed, and do not split by the rank. If the data are meant to differ, use "
+                "--private",
+            )
 
 
 def eldest(me: int, since: int, peers: Mapping[int, PeerProgress]) -> int:

@@ -21,10 +21,13 @@ UNCLEAR = (
 )
 CONTRACT = (
     "Steps, schedules, evaluations and files stay as alone. Printed training losses and accuracies "
-    "cover only this worker's samples, as under DDP: a sum that is divided by the size of the data "
-    "set shows about 1/{workers} of its value"
+    "are estimated from this worker's samples"
 )
 SMALLER = "use 1/{workers} of the batch size with as many steps, or else 1/{workers} of the steps"
+STATE_LOSS = "add --set work.loss=mean if the loss is a mean over independent samples"
+WITHOUT_SUM = (
+    "remove that, or add --set work.batches=parts if it may cover only this worker's samples"
+)
 FEWER_STEPS = "train for fewer steps: each one now has {workers} times the samples"
 
 
@@ -73,7 +76,7 @@ class StepSplit(NamedTuple):
     def describe(self, workers: int) -> str:
         """Explain to the user how the steps are divided, or why they are not."""
         if self.way is not SplitMode.NOTHING:
-            contract = CONTRACT.format(workers=workers)
+            contract = CONTRACT
             if self.least >= LEAST_FOR_NORM:
                 contract += ". Batch norm sees only these samples too"
             return f"the workers divide {self.way.value} ({self.items}). {contract}"
@@ -107,7 +110,11 @@ def choose_step_split(
     """
     by_batch = _choose_batch_split(sources, has_batch_norm)
     has_groups = any(each.has_groups for each in sources)
-    if accumulated < 2 or has_groups or (prefers_batch and len(sources) != 1):
+    adds_batches = any(each.sums and each.sums.adds_batches for each in sources)
+    if accumulated > 1 and adds_batches and by_batch.way is SplitMode.NOTHING:
+        return whole_batches(f"{by_batch.because}, and the script adds up its losses", WITHOUT_SUM)
+    is_counted = adds_batches or any(each.whole_because for each in sources)
+    if accumulated < 2 or has_groups or is_counted or (prefers_batch and len(sources) != 1):
         return by_batch
     pieces = by_batch.items // by_batch.least
     is_finer = accumulated >= min(pieces, FINE * workers)
@@ -116,11 +123,16 @@ def choose_step_split(
     return by_batch
 
 
-def why_loss_needs_whole(sources: Sequence[LoaderUsage]) -> str:
-    """Explain why a loss on these `sources` needs whole batches; empty if none does."""
+def why_whole(sources: Sequence[LoaderUsage]) -> StepSplit | None:
+    """Return whole batches if a loss or a sum on these `sources` needs them; otherwise None."""
     if any(each.losses.couples_samples for each in sources):
-        return COUPLED
-    return UNCLEAR if any(each.losses.is_unclear for each in sources) else ""
+        return whole_batches(COUPLED)
+    if any(each.losses.is_compiled for each in sources):
+        return whole_batches("the loss is compiled, and might compare samples", STATE_LOSS)
+    if any(each.losses.is_unclear for each in sources):
+        return whole_batches(UNCLEAR)
+    because = next((each.whole_because for each in sources if each.whole_because), "")
+    return whole_batches(because, WITHOUT_SUM) if because else None
 
 
 def _choose_batch_split(sources: Sequence[LoaderUsage], has_batch_norm: bool) -> StepSplit:
@@ -131,8 +143,8 @@ def _choose_batch_split(sources: Sequence[LoaderUsage], has_batch_norm: bool) ->
         return whole_batches("a step has only one sample", f"{FEWER_STEPS}, or use a larger batch")
     if any(each.has_groups for each in sources):
         return whole_batches("a batch has groups of equal samples")
-    if because := why_loss_needs_whole(sources):
-        return whole_batches(because)
+    if needed := why_whole(sources):
+        return needed
     least = LEAST_FOR_NORM if has_batch_norm else 1
     if has_batch_norm and any(each.losses.has_flat_norm for each in sources):
         least = LEAST_FOR_FLAT_NORM

@@ -15,13 +15,12 @@ from msgspec.structs import replace
 
 from decent.errors import ConfigError
 from decent.files.worker_log import say
-from decent.learning.fingerprint import fingerprint, fingerprint_of_attributes
+from decent.learning.fingerprint import fingerprint
 from decent.runtime.attached import agreement, choice, limits
 from decent.runtime.attached.catching_up.handover import State
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode, StepSplit
 from decent.runtime.attached.gossip import KEPT, AttachedGossip
 from decent.runtime.attached.loaders import LoaderTracker, LoaderUsage
-from decent.runtime.attached.losses.tracker import UNSEEN
 from decent.runtime.attached.main_process import first_local_worker
 from decent.runtime.attached.meetings import CREDIT_S, CREDIT_SHARE
 from decent.runtime.attached.model import ScriptModel
@@ -39,6 +38,7 @@ TELL_S = 0.1
 POLL_S = 0.02
 LATE_LOADER = 3
 """steps within which a script may yet show that its batches come from a loader"""
+OTHER_BATCHES = choice.whole_batches(agreement.OTHER_BATCH, agreement.SEED_THE_ORDER)
 STALLED = (
     "worker {worker} made no step for a long time, so the others went on without it. If the script "
     "tested or saved its model then, that model lacked this worker's latest steps"
@@ -71,11 +71,14 @@ class StepDivision:
         model: ScriptModel,
         loaders: LoaderTracker,
         framework: FrameworkInfo,
+        first_job: Job,
     ) -> None:
         self.choice: StepSplit | None = None
         """None until the first step has shown what can be divided"""
         self.has_privacy = False
         """see `ScriptObserver.has_privacy`"""
+        self.has_other_batches = False
+        """whether a peer's loader has given it another batch in the same step"""
         self.agreement = agreement.StepAgreement(gossip.world.me)
         self.stored = SavedTrainingState()
         self.restore = Restore()
@@ -93,13 +96,12 @@ class StepDivision:
         self._loaders = loaders
         self._framework = framework
         self._first_step = chooser.positions.step
-        self._job = Job(planned_steps=chooser.planned)
+        self._job = first_job._replace(batch_size=0, planned_steps=chooser.planned)
         self._first_source = loaders.current.source if loaders.current else None
         self._card = limits.Card(model.outline, model.learnable[0].device)
         self._room = 0  # the samples that fit on a card that has spilled
         self._spilled_at = 0  # the step
         self._looked_s = -math.inf  # at its memory
-        self._data_digest = 0  # see `StepAgreement`
         self._told_s = -math.inf
         self._polled_s = -math.inf  # in a meeting
         self._sizes: tuple[int, ...] = ()  # of the parts in the latest step
@@ -134,7 +136,7 @@ class StepDivision:
                 told = self._framework.accumulated
                 batches = told if told > 1 else source.per_step
                 size = min(each.size for each in sources)  # a larger one may have been given up
-                self._job = Job(size, batches, self._chooser.planned)
+                self._job = self._job._replace(batch_size=size, accumulated_batches=batches)
             self._notice_spilling(source)
         if self.choice is None:
             is_early = self._positions.step < self._first_step + LATE_LOADER
@@ -202,9 +204,7 @@ class StepDivision:
         sources = self._loaders.training
         if sources and isinstance(sources[0].dataset, Sized):
             self._gossip.set_data(fingerprint(sources[0].dataset))
-            if not self._is_site:
-                self._data_digest = fingerprint_of_attributes(sources[0].dataset)
-        if self._world.n > 1 and not (self.has_privacy or self._is_site or self._data_digest):
+        elif self._world.n > 1 and not self._is_site:
             self._say_once(agreement.DATA_UNSEEN)
 
     @property
@@ -235,6 +235,8 @@ class StepDivision:
             return choice.whole_batches(
                 "the noise of differential privacy is made for a whole batch"
             )
+        if self.has_other_batches:
+            return OTHER_BATCHES
         return choice.choose_step_split(
             sources, accumulated, self._model.has_batch_norm, world.n, self._framework.prefers_batch
         )
@@ -242,11 +244,16 @@ class StepDivision:
     def _review_split(self) -> None:
         peers = self._positions.peers
         losses = [each.losses for each in self._loaders.training]
-        because = choice.why_loss_needs_whole(self._loaders.training)
+        needed = choice.why_whole(self._loaders.training)
+        has_parts = self.way is SplitMode.BATCH and self._world.n > 1
         if self.way is SplitMode.BATCH and self._loaders.has_skipped_parts:
             self._set_split(choice.whole_batches("the script skips smaller batches"))
-        elif self.way is SplitMode.BATCH and because:
-            self._set_split(choice.whole_batches(because))
+        elif self.way is SplitMode.BATCH and needed:
+            self._set_split(needed)
+        elif has_parts and losses and all(each.is_unseen for each in losses):
+            self._set_split(choice.whole_batches("decent sees no loss", choice.STATE_LOSS))
+        elif self.has_other_batches:
+            self._set_split(OTHER_BATCHES)
         elif any(each.part.is_whole for each in peers.values()):
             self._set_split(choice.whole_batches("another worker cannot divide them"))
         elif self._gossip.keeps_in_step and not peers and self._gossip.peers_with_other_data():
@@ -257,9 +264,6 @@ class StepDivision:
                 self._set_split(chosen)
         else:
             self._explain_parts()
-            has_parts = self.way is SplitMode.BATCH and self._world.n > 1
-            if has_parts and not any(each.has_seen_loss for each in losses):
-                self._say_once(UNSEEN)
             for text in (text for each in losses for text in each.differences):
                 self._say_once(text)
 
@@ -269,6 +273,9 @@ class StepDivision:
             self._take_whole_batches(chosen.because)
         else:
             self._divide(chosen)
+        is_shuffled = all(each.is_shuffled for each in self._loaders.training)
+        if chosen.remedy.startswith(choice.FEWER_STEPS) and not is_shuffled:
+            chosen = chosen._replace(remedy=f"shuffle the data, and {chosen.remedy}")
         text = chosen.because if self._is_site else chosen.describe(world.n)
         if world.n == 1:
             text = "it is the only worker"
@@ -276,7 +283,7 @@ class StepDivision:
             text = f"attached to {self._framework.name}; {text}"
         say(f"worker {world.me}: {text}")
         self.choice = chosen
-        self.agreement = agreement.StepAgreement(world.me, self._data_digest)
+        self.agreement = agreement.StepAgreement(world.me)
         self._told_s = -math.inf
 
     def _take_whole_batches(self, because: str) -> None:
@@ -293,7 +300,9 @@ class StepDivision:
             self._chooser.skips_to = max(self._chooser.skips_to, self._positions.lead)
         if world.n > 1 and not self._is_site:
             self.stored.whole_because = because
-            if world.config.work.batches == "auto" and not (world.config.apart or self.has_privacy):
+            if world.config.work.batches != "whole" and not (
+                world.config.apart or self.has_privacy
+            ):
                 self._gossip.note(whole_because=because)
 
     def _divide(self, chosen: StepSplit) -> None:
@@ -314,7 +323,7 @@ class StepDivision:
         if text not in self._said:
             self._said.add(text)
             say(f"worker {self._world.me}, step {self._positions.step}: {text}")
-            if warns or text in agreement.NEVER_REPAIRED:
+            if warns:
                 self._gossip.warn(text)
 
     def _explain_parts(self) -> None:
@@ -439,10 +448,10 @@ class StepDivision:
         self.after_exchange()
         ahead = self._chooser.ahead
         for text in self.agreement.compare(peers, own.is_whole, ahead, own.tenure.since):
-            if text in agreement.NEVER_REPAIRED or not self._is_site:
-                self._say_once(text)
-        if self._data_digest and gossip.peers_with_other_data():
-            self._say_once(agreement.OTHER_DATA)
+            if text == agreement.OTHER_BATCH:
+                self.has_other_batches = True
+            elif not self._is_site:
+                self._say_once(text, warns=text == agreement.SAME_BATCH)
         self._loaders.numbers.diverged.update(GENERATORS[k] for k in self.agreement.diverged)
 
     def mean_over_workers(self, value: float) -> float:

@@ -210,6 +210,19 @@ class AttachedGossip(Gossip):
                     jobs[worker] = part.job
         return jobs
 
+    def jobs_at_start(self, is_late: bool) -> dict[int, Job]:
+        """Return the jobs of all peers, or for a worker that `is_late`, of those that train."""
+        jobs = {}
+        for worker, (is_dead, _, report) in self._state.progress.neighbours.items():
+            part = report.training.part if report else None
+            if (
+                report
+                and part
+                and (part.share > 0 and not is_dead if is_late else not report.since)
+            ):
+                jobs[worker] = part.job
+        return jobs
+
     def trained_slices(self) -> Iterator[tuple[int, Sequence[Slices]]]:
         """Yield what each peer with the same data has last trained on, also if it is dead."""
         own = self._state.progress.announced_data_fingerprint

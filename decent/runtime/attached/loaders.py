@@ -14,7 +14,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sized
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from copy import deepcopy
+from copy import copy, deepcopy
 from dataclasses import dataclass, field
 from itertools import chain
 from operator import length_hint
@@ -22,17 +22,25 @@ from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler
+from torch.utils.data import (
+    DataLoader,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    SubsetRandomSampler,
+)
 
-from decent.learning.fingerprint import fingerprint
+from decent.learning.fingerprint import fingerprint, fingerprint_of_attributes
 from decent.runtime.attached.losses.tracker import LossTracker
 from decent.runtime.attached.random_numbers import (
+    TORCH,
     RandomNumbers,
     RandomStream,
     SeedLoaderProcess,
     draws_only_at_start,
 )
 from decent.runtime.attached.samplers import (
+    SHUFFLING,
     Indices,
     SamplerProxy,
     count_indices,
@@ -40,9 +48,9 @@ from decent.runtime.attached.samplers import (
     forward_state,
     reorder_for_worker,
     repeats_every_sample,
-    rotate_batches,
     width_of,
 )
+from decent.runtime.attached.sums.passes import PassSums
 from decent.worker.parts.slices import WHOLE, BatchSlice
 
 REMEMBERED = 16
@@ -51,8 +59,6 @@ RESTART_S = 2.0
 """Loader processes that have started within this time start again, to drop their whole batches."""
 MOST_SKIPPED = 4
 """After so many parts in a row without a loss, the script gets whole batches until it steps."""
-DELAY = 8
-"""If a stream's batches are whole, each worker reads so many further ahead than the one before."""
 WITHOUT_PROCESSES = {"num_workers": 0, "timeout": 0}
 Start = Callable[[Any], Any]
 
@@ -86,7 +92,7 @@ class Cut(NamedTuple):
     share: float = 1.0
     is_usual: bool = True
     digest: int = 0
-    """of the whole batch's indices; 0 for a stream"""
+    """of the whole batch's indices, or of a stream's samples"""
     width: int = 1
     """the values in each sample of the part, after padding"""
     bounds: BatchSlice = WHOLE
@@ -106,6 +112,8 @@ class LoaderUsage:
     """of the latest step"""
     borne: set[int] = field(default_factory=set)
     """the sizes of the parts of full batches on which the script has made a step"""
+    is_shuffled: bool = False
+    """whether its latest pass has an order that the script cannot know, and so cannot rely on"""
     has_groups: bool = False
     """whether its first batch has each of its samples several times"""
     modes: set[object] = field(default_factory=set)
@@ -118,6 +126,13 @@ class LoaderUsage:
     """the batches that its own processes load in advance"""
     stand_in: tuple[Any, Cut] | None = None
     """a batch on which the script has made a step while it caught up"""
+    sums: PassSums | None = None
+    """None if the script's sums need no care, because its batches are never divided"""
+
+    @property
+    def whole_because(self) -> str:
+        """Why the script's sums need whole batches; empty if they do not."""
+        return self.sums.whole_because if self.sums else ""
 
     @property
     def prefetched_batches(self) -> int:
@@ -130,6 +145,7 @@ class LoaderTracker:
 
     `on_pass_end(may_wait)` is called when the script has used all of a pass that trains, or has
     left it, and `before_batch` whenever it asks for a batch. `loss` is the value of `work.loss`.
+    With `watches_sums`, the script's sums are completed.
     """
 
     def __init__(
@@ -138,6 +154,7 @@ class LoaderTracker:
         loss: str,
         before_batch: Callable[[], None],
         on_pass_end: Callable[[bool], None],
+        watches_sums: bool = False,
     ) -> None:
         self.numbers = numbers
         self.before_batch = before_batch
@@ -160,9 +177,16 @@ class LoaderTracker:
         """for each batch size before the first step, the number of its latest pass"""
         self.fitting: tuple[int, BatchSlice] | None = None
         """if whole batches do not fit in memory: that number, and the slice that does"""
+        self.unsummed: LoaderPass | None = None
+        """the pass of the batch whose sums have yet to be completed"""
+        self.first_batches = set[int]()
+        """the digests with which passes have begun"""
+        self.first_numbers: dict[int, RandomStream | None] = {}
+        """those of the first passes' samplers, by the state of torch's generator before them"""
         self.is_fetching_for_step = False
         """true while a framework fetches the batches of its next step"""
         self._loss = loss
+        self._watches_sums = watches_sums
         self._calls_before_pass = 0  # the `backward_calls` when the latest pass began
         self._starting = set[int]()  # the ids of loaders whose iterator is being created
         self._fitted = set[object]()  # the kinds of loaders that get this slice
@@ -202,6 +226,8 @@ class LoaderTracker:
         data = fingerprint(loader.dataset) if is_shuffled else id(loader.dataset)
         key = data, type(sampler), getattr(loader.batch_sampler, "batch_size", None)
         source = self._sources.get(key) or LoaderUsage(loader.dataset, LossTracker(self._loss))
+        if self._watches_sums and source.sums is None:
+            source.sums = PassSums(in_order=type(sampler) is SequentialSampler)
         proxy = self._proxies.setdefault(loader, SamplerProxy())
         self._passes = [each for each in self._passes if each.is_open or each.is_pending]
         self.begun += 1
@@ -259,6 +285,16 @@ class LoaderTracker:
         """True if the script has fetched a batch, but not stepped yet in any open iteration."""
         opened = [each for each in self._passes if each.is_open]
         return any(each.unused for each in opened) and not any(each.steps for each in opened)
+
+    def complete_sums(self) -> None:
+        """Complete the script's sums, because it has finished its work on the latest batch."""
+        latest = self.unsummed
+        self.unsummed = None
+        if latest is not None and (sums := latest.source.sums):
+            cut = latest.cut
+            sums.after_batch(cut.size, cut.whole, cut.width)
+            if sums.needs_other_size and cut.size < cut.whole:
+                latest.ask_for_other_size()
 
     def trains_on(self, loader: Any) -> bool:
         """Return whether the latest iteration over `loader` is used for training."""
@@ -349,6 +385,8 @@ class LoaderPass:
         self._mode = steps.mode if steps else None
         is_announced = loaders.is_fetching_for_step and bool(source.modes)
         self.trains = (is_announced or self._mode in source.modes) and torch.is_grad_enabled()
+        self._state = TORCH.digest(TORCH.get_state())
+        self._is_reseeded = self._state in loaders.first_numbers and loader.generator is None
         if steps is not None and self.trains:
             steps.before_pass()
         self.began_at = loaders.step
@@ -361,6 +399,8 @@ class LoaderPass:
         """whether the script has left it after its first batch"""
         self.was_refused = False
         """whether no step has followed the first parts that it gave"""
+        self.first_digest = 0
+        """of its first batch"""
         self.fetched_at = 0
         self.calls_before = 0
         """the tracker's `fetches` and `backward_calls` at its latest batch"""
@@ -420,10 +460,15 @@ class LoaderPass:
 
     def _common_random_state(self) -> AbstractContextManager[None]:
         numbers = self._loaders.numbers
-        if self._numbers is None:
+        first = self._loaders.first_numbers
+        if self._numbers is None and self._is_reseeded:  # the script wants an earlier order again
+            self._numbers = copy(first[self._state])
+        elif self._numbers is None:
             self._numbers = numbers.for_sampler(self.began_at, self._number, self._is_stream)
+            if len(first) < REMEMBERED and self.loader.generator is None:
+                first.setdefault(self._state, copy(self._numbers))
         if self._numbers is None:
-            return nullcontext()
+            return numbers.in_common() if self._is_reseeded else nullcontext()
         return numbers.sampling(self._numbers)
 
     def mark_as_training(self) -> None:
@@ -453,6 +498,15 @@ class LoaderPass:
             if self.cut.size < self.cut.whole == self.source.size:
                 self.source.losses.on_skipped_parts(self._skipped)
         self._skipped = 0
+
+    def digest_of_data(self) -> int:
+        """Return a digest of the samples that this pass may load; 0 for a stream."""
+        sampler = getattr(self._sampler, "sampler", self._sampler)
+        is_subset = isinstance(sampler, SubsetRandomSampler)
+        parts = self.source.dataset, sorted(map(int, sampler.indices if is_subset else ()))
+        if self._is_stream or not isinstance(parts[0], Sized):
+            return 0
+        return sum(fingerprint(each) + fingerprint_of_attributes(each) for each in parts) % 2**48
 
     def ask_for_other_size(self) -> None:
         """Make the next batch that is loaded whole, or a smaller part if memory is lacking."""
@@ -488,8 +542,13 @@ class LoaderPass:
         """Return the next batch. Raises StopIteration after the last one."""
         loaders = self._loaders
         loaders.before_batch()
+        latest = loaders.unsummed
+        if latest is self or (latest and latest.is_open and self.trains):
+            loaders.complete_sums()
         steps = loaders.steps
         source = self.source
+        if source.sums and not self.fetched_at and torch.is_grad_enabled():
+            source.sums.begin_pass()
         if self.unused and source.first_step == 1 and self.calls_before == loaders.backward_calls:
             self._skipped += 1
         loaders.fetches += 1
@@ -511,6 +570,7 @@ class LoaderPass:
             self.close(is_complete=True)
             raise
         if not self._given:
+            self.first_digest = self._cuts.get(0, Cut()).digest
             self._loaders.first_batch_s = time.perf_counter()
             self._start_s += self._loaders.first_batch_s
             if steps is None:
@@ -519,13 +579,15 @@ class LoaderPass:
             self._cuts[self._given] = cut._replace(width=width_of(batch, cut.size) or 1)
         self._cuts.pop(self._given - REMEMBERED, None)
         self._given += 1
+        if self.trains:
+            loaders.unsummed = self
         self.unused += torch.is_grad_enabled()
         return batch
 
     def _batch_slice(self, number: int) -> BatchSlice:
         """Return this worker's part of the batch with this number."""
         steps = self._loaders.steps
-        if steps is None or not self.trains:
+        if steps is None or not self.trains or self.source.whole_because:
             return self._loaders.undivided_slice(self.key)
         bounds = steps.bounds_of_batch(self._step_of_batch(number))
         if number != self._other_size_at:
@@ -605,38 +667,45 @@ class LoaderPass:
             may_draw = self._latest is None or self._is_reordered or not draws_once
             with self._common_random_state() if may_draw else nullcontext():
                 if place is not None:
-                    is_endless = not isinstance(self._sampler, Sized)
-                    self._chosen = reorder_for_worker(
-                        self._chosen, self._latest, is_endless, *place
-                    )
+                    self._chosen = reorder_for_worker(self._chosen, *place)
                 batch = next(self._chosen, end)
             if batch is end:
                 return
             if not self.source.size:
                 self.source.has_groups = count_indices(batch) > 1 and repeats_every_sample(batch)
                 self.source.size = max(1, count_indices(batch))
+            if self._latest is None:
+                self._note_order(digest_of_indices(batch))
             self._latest = batch
             self._loading.append(batch)
             yield batch
 
+    def _note_order(self, first_batch: int) -> None:
+        sampler = getattr(self._sampler, "sampler", self._sampler)
+        is_new = first_batch not in self._loaders.first_batches
+        self.source.is_shuffled = isinstance(sampler, SHUFFLING) and is_new
+        self._loaders.first_batches.add(first_batch)
+
     def _rank_for_reordering(self) -> tuple[int, int] | None:
-        """Return (rank, workers) once, when this worker has to reorder its batches; else None."""
+        """Return (rank, workers) once, when this worker may reorder its batches; else None."""
         steps = self._loaders.steps
         if steps is None or not self.trains or self._is_reordered or steps.place[1] == 1:
             return None
+        if self._latest is None or self._has_state or not self.source.is_shuffled:
+            return None
         self._is_reordered = True
-        return None if self._has_state else steps.place
+        return steps.place
 
     def _next_stream_batch(self) -> Any:
-        if (place := self._rank_for_reordering()) is not None:
-            self.inner = rotate_batches(self.inner, DELAY * place[0])
         self.source.size = self.loader.batch_size or 1
         collated = self._given + self.source.prefetched
         self._proxy.set_part(self._batch_slice(collated))
         for number in range(collated if self._given else 0, collated + 1):
             self._cut(number, self.source.size)
         with self._common_random_state():
-            return next(self.inner)
+            batch, digest = next(self.inner)
+        self._cuts[self._given] = self._cuts.get(self._given, Cut())._replace(digest=digest)
+        return batch
 
     def close(self, is_complete: bool) -> None:
         """Note that the script has read this pass to its end, or has left it."""

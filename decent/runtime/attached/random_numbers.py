@@ -100,6 +100,11 @@ class RandomStream:
             for each in generators:
                 each.seed(seed)
 
+    def __copy__(self) -> RandomStream:
+        copy = RandomStream(0, ())
+        copy.states = dict(self.states)
+        return copy
+
     @contextmanager
     def as_global_generators(self) -> Iterator[None]:
         """Let the global generators continue this stream, during the block."""

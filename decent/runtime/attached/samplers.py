@@ -7,14 +7,22 @@ import zlib
 from collections import UserDict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from itertools import chain, groupby, islice
+from itertools import groupby, islice
 from operator import index
 from typing import Any
 
 import torch
+from torch.utils import data
 
+from decent.learning.fingerprint import fingerprint_of_samples
 from decent.worker.parts.slices import WHOLE, BatchSlice
 
+SHUFFLING = (
+    data.DistributedSampler,
+    data.RandomSampler,
+    data.SubsetRandomSampler,
+    data.WeightedRandomSampler,
+)
 DIGESTED = 8
 """indices of a batch on which its digest depends"""
 MOST_FIELDS = 16
@@ -41,14 +49,13 @@ class SamplerProxy:
         return len(self.sampler)
 
     def slicing_collate_fn(self, loader: Any) -> Callable[[Any], Any]:
-        """Return the function that collates this worker's part of a stream's batch."""
+        """Return a function that gives this worker's part of a stream's batch, and a digest."""
         if self._part is None:
             self._part = torch.zeros(len(WHOLE), dtype=torch.float64, device="cpu")
             if loader.num_workers:
                 self._part.share_memory_()  # type: ignore[no-untyped-call]
-        if loader.batch_sampler is None:
-            return loader.collate_fn  # type: ignore[no-any-return]
-        return _CollateBatchSlice(loader.collate_fn, self._part)
+        part = None if loader.batch_sampler is None else self._part
+        return _CollateBatchSlice(loader.collate_fn, part)
 
     def set_part(self, bounds: BatchSlice) -> None:
         """Set the slice of each batch that is collated from now on."""
@@ -80,12 +87,16 @@ def forward_state(stand_in: object, original: object) -> None:
 @dataclass
 class _CollateBatchSlice:
     collate: Callable[[Any], Any]
-    part: torch.Tensor
+    part: torch.Tensor | None
+    """None if the stream yields batches of its own"""
 
-    def __call__(self, samples: list[Any]) -> Any:
+    def __call__(self, samples: Any) -> tuple[Any, int]:
+        if self.part is None:
+            return self.collate(samples), fingerprint_of_samples([samples])
+        digest = fingerprint_of_samples([samples[0], samples[-1]])
         low, high, rounding, least, unit = self.part.tolist()
         bounds = BatchSlice(low, high, rounding, int(least), int(unit))
-        return self.collate(samples[bounds.to_indices(len(samples))])
+        return self.collate(samples[bounds.to_indices(len(samples))]), digest
 
 
 def count_indices(batch: Any) -> int:
@@ -118,26 +129,11 @@ def repeats_every_sample(batch: Any) -> bool:
     return all(len([*run]) > 1 for _, run in groupby(map(repr, batch)))
 
 
-def reorder_for_worker(
-    batches: Iterator[Any], latest: Any, is_endless: bool, me: int, workers: int
-) -> Iterator[Any]:
-    """Yield the remaining batches of an epoch, in a different order for each worker.
+def reorder_for_worker(batches: Iterator[Any], me: int, workers: int) -> Iterator[Any]:
+    """Yield the remaining batches of a shuffled epoch, in a different order for each worker.
 
-    Equal batches stay together, also with the `latest` one. The last batch, which may be short,
-    stays last.
+    The last batch, which may be short, stays last.
     """
-    runs = ([*run] for _, run in groupby(chain([latest], batches), repr))
-    yield from next(runs)[1:]
-    if is_endless:
-        yield from chain.from_iterable(islice(runs, me, None, workers))
-        return
-    rest = [*runs]
+    rest = [*batches]
     start = me * max(0, len(rest) - 1) // workers
-    yield from chain.from_iterable([*rest[start:-1], *rest[:start], *rest[-1:]])
-
-
-def rotate_batches(batches: Iterator[Any], count: int) -> Iterator[Any]:
-    """Yield the first `count` batches last."""
-    first = [*islice(batches, count)]
-    yield from batches
-    yield from first
+    yield from (*rest[start:-1], *rest[:start], *rest[-1:])

@@ -76,7 +76,11 @@ class ScriptObserver:
             0 if world.is_baseline else world.me, world.is_site, world.secret
         )
         self.loaders = LoaderTracker(
-            self.numbers, world.config.work.loss, self._count_own_step, self._on_pass_end
+            self.numbers,
+            world.config.work.loss,
+            self._count_own_step,
+            self._on_pass_end,
+            watches_sums=_may_divide(world) and world.config.work.batches == "auto",
         )
         self.turns = LocalBarriers()
         self.files = OwnFiles(self.turns.wait_until_prepared, self._is_main_behind)
@@ -415,6 +419,9 @@ class ScriptObserver:
             of_sum = losses.before_backward(loss, call, current.cut.size, current.cut.whole)
             if losses.needs_other_size:
                 current.ask_for_other_size()
+        if current is not None and current.source.sums:
+            current.source.sums.on_loss(loss, is_sum=of_sum > 1)
+            self.loaders.unsummed = current
         value = loss.detach().as_subclass(Tensor).reshape(()) * factor * of_sum
         self.loss = value if self.loss is None else self.loss + value.to(self.loss.device)
         return factor
@@ -682,7 +689,7 @@ class ScriptObserver:
 
 def _may_divide(world: World) -> bool:
     work = world.config.work
-    return world.n > 1 and work.batches == "auto" and work.data != "private"
+    return world.n > 1 and work.batches != "whole" and work.data != "private"
 
 
 def _has_parameters(loss: Tensor) -> bool:

@@ -108,7 +108,10 @@ class ScriptTraining:
         self._detector = RestoreDetector()
         is_late = (world.rejoins and not world.phases) or world.me >= world.n
         self._join(first_step, is_late)
-        self.division = StepDivision(self.gossip, self._chooser, model, loaders, framework)
+        self.division = StepDivision(
+            self.gossip, self._chooser, model, loaders, framework, self._job
+        )
+        self.division.has_other_batches = self._has_other_batches
         states = NamedStates(self.optimizers, model.modules, framework.named)
         self._catch_up = CatchUp(self.gossip, self._chooser, self.division, states)
         self._catch_up.begin_if_late(is_late)
@@ -142,8 +145,7 @@ class ScriptTraining:
         main = min(world.here, default=0)
         chooser = PartChooser(world.me, main, first_step or 0, first_s, offer, is_late)
         planned = self.framework.planned
-        current = self._loaders.current
-        job = Job(current.source.size if current else 0)
+        job = self._job = self._first_job(first_step)
         tenure = Tenure(since=NOT_YET) if is_late else chooser.tenure
         with _keeping_hyperparameters(self.optimizers), unfrozen(self.model.learnable):
             self.gossip = AttachedGossip(
@@ -159,8 +161,13 @@ class ScriptTraining:
         if first_step is None:
             self._positions.step = self.gossip.checkpoint_step
         chooser.planned = planned or 0
-        if self.gossip.keeps_in_step:
+        if self.gossip.peer_session is not None:
             self.gossip.wait_for_first_parts()
+        others = self.gossip.jobs_at_start(is_late)
+        agreement.check_data(world.me, job, others)
+        first_batches = {each.first_batch for each in others.values()} - {0, job.first_batch}
+        self._has_other_batches = bool(job.first_batch and first_batches)
+        if self.gossip.keeps_in_step:
             chooser.hear(self.gossip.peers(wait_s=None), time.perf_counter())
         # The script of a peer may have loaded a later checkpoint.
         claims = [each.part.claims for each in self._positions.peers.values() if not is_late]
@@ -172,6 +179,21 @@ class ScriptTraining:
             site.begin(planned or steps, samples)
             of_model = 0 if self.gossip.resumed else site.step_at(site.tick)  # that a peer has sent
             chooser.skips_to = max(chooser.skips_to, site.lead_step, of_model)
+
+    def _first_job(self, first_step: int | None) -> Job:
+        """Return what the first step shows of the job. Private data get no digests."""
+        current = self._loaders.current
+        config = self._world.config
+        if current is None:
+            return Job()
+        job = Job(current.source.size)
+        if config.work.data == "private" or config.apart:
+            return job
+        data = [each.digest_of_data() for each in self._loaders.in_use]
+        return job._replace(
+            data=sum(data) if config.work.data == "auto" else 0,
+            first_batch=current.first_digest if first_step == 0 else 0,
+        )
 
     # this worker's part
 
@@ -505,7 +527,8 @@ class ScriptTraining:
             return self._lr_ratio()
         if self.split_mode is SplitMode.NOTHING:  # as under torchrun, the batch is that of all
             others = sum(each.trains for each in self._positions.peers.values())
-            share /= 1 + others if self.gossip.keeps_in_step else self._world.n
+            if not self.division.agreement.has_same_batches:
+                share /= 1 + others if self.gossip.keeps_in_step else self._world.n
         else:
             share = self._mixed_share(share)
         self._step_size.on_step(share)

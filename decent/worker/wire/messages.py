@@ -126,11 +126,16 @@ class Offer(NamedTuple):
 
 
 class Job(NamedTuple):
-    """The numbers in which all workers of a script have to agree; 0 stands for unknown."""
+    """The numbers in which all workers of a script have to agree; 0 stands for unknown.
+
+    `data` and `first_batch` are digests. Workers whose first batches differ take whole ones.
+    """
 
     batch_size: Count = 0
     accumulated_batches: Count = 0
     planned_steps: Count = 0
+    data: Count = 0
+    first_batch: Count = 0
 
 
 class StepFacts(NamedTuple):

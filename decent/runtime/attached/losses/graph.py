@@ -112,6 +112,10 @@ def is_custom(node: Any) -> bool:
     return isinstance(node, BackwardCFunction) or "CppNode" in node.name()
 
 
+def is_compiled(node: Any) -> bool:
+    return "CompiledFunction" in node.name()
+
+
 def is_opaque(node: Any) -> bool:
     """Return whether calling `node` would run other code than torch's, such as compiled code."""
     if is_custom(node):

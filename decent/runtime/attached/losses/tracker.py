@@ -7,6 +7,7 @@ from functools import partial
 
 from torch import Tensor
 
+from decent.runtime.attached.losses import graph
 from decent.runtime.attached.losses.batch_norm import has_flat_norm
 from decent.runtime.attached.losses.coupling import couples_samples
 from decent.runtime.attached.losses.history import TermHistory
@@ -30,12 +31,8 @@ ASSUMED = (
     "{why}, so decent assumes that it is a {kind} over samples. Otherwise use --set "
     "work.loss={other}, or --set work.batches=whole if it needs the whole batch"
 )
-OPAQUE = "the loss is compiled, or cannot be measured"
+OPAQUE = "the loss cannot be measured"
 VARIES = "the weights in the loss change from batch to batch"
-UNSEEN = (
-    "decent cannot see the script's loss, and assumes that it is a mean over samples. Otherwise "
-    "use --set work.batches=whole"
-)
 SKIPPED = (
     "the script has skipped a part of a batch. If it would not skip the whole batch, it learns "
     "less from it than alone; --set work.batches=whole avoids that"
@@ -48,6 +45,8 @@ class LossTracker:
 
     def __init__(self, stated: str = "auto") -> None:
         self.couples_samples = False
+        self.is_compiled = False
+        """whether compiled code hides if the loss compares samples, and the user has not said so"""
         self.is_unclear = False
         """whether parts may change the balance between the terms of a loss"""
         self.differences: list[str] = []
@@ -68,8 +67,10 @@ class LossTracker:
         )
 
     @property
-    def has_seen_loss(self) -> bool:
-        return not all(each.ignores_batch for each in self._histories.values())
+    def is_unseen(self) -> bool:
+        """True if no loss on the batch was seen, and the user has not stated that it is a mean."""
+        has_none = all(each.ignores_batch for each in self._histories.values())
+        return has_none and self._stated != "mean"
 
     def before_backward(self, loss: Tensor, call: int, size: int, whole: int) -> float:
         """Prepare the graph of a `loss` on `size` samples of a `whole` batch.
@@ -132,6 +133,7 @@ class LossTracker:
                 history.add(None)
         if size > history.probed_size and self._stated == "auto" and not history.ignores_batch:
             history.probed_size = size
+            self.is_compiled |= any(graph.is_compiled(each.node) for each in group.edges)
             try:
                 self.couples_samples |= couples_samples(group.edges, size)
             except Exception:  # a measurement must not end the script
