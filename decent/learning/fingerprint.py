@@ -63,6 +63,17 @@ def fingerprint_of_attributes(data: Any) -> int:
     return int.from_bytes(hashlib.blake2b(words, digest_size=6).digest())
 
 
+def fingerprint_of_file_names(stream: Any) -> int:
+    """Hash the names that a stream holds in lists, in any order; 0 if it has none."""
+    lists = [each for each in getattr(stream, "__dict__", {}).values() if _has_names(each)]
+    names = sorted(word for each in lists for name in each for word in _sample_as_strings(name))
+    return zlib.crc32(" ".join(names).encode(errors="replace"))
+
+
+def _has_names(value: Any) -> bool:
+    return isinstance(value, list) and any(isinstance(each, str | PurePath) for each in value[:1])
+
+
 def fingerprint_of_samples(samples: list[Any]) -> int:
     """Hash a few values of `samples` that have been loaded."""
     return 1 + zlib.crc32(" ".join(_sample_as_strings(samples)).encode(errors="replace"))
@@ -97,8 +108,7 @@ def _parts_of(data: Any) -> Iterator[Any]:
         values = value.values() if isinstance(value, dict) else value
         for each in islice(values, VALUES) if is_group else [value]:
             with suppress(Exception):
-                has_names = isinstance(each, list) and isinstance(each[0], str | PurePath)
-                if isinstance(each, Dataset) or has_names or len(each) == len(data):
+                if isinstance(each, Dataset) or _has_names(each) or len(each) == len(data):
                     yield each
 
 

@@ -29,11 +29,15 @@ class Files:
         return 96
     def __getitem__(self, index):
         return ROWS[int(NAMES[index][:-4])]
+class Stream(toy.Stream):
+    def __init__(self):
+        self.files = NAMES[:96]
 """
 OTHER_DATA = {
     "a subset": "toy.data.Subset(ROWS, train), 8, True",
     "a class of the script": "Own(train), 8, True",
     "a subset of other files": "toy.data.Subset(Files(), range(64)), 8, True",
+    "a stream of other files": "Stream(), 8",
     "a sampler": "ROWS, 8, sampler=toy.data.SubsetRandomSampler(train)",
 }
 

@@ -204,7 +204,7 @@ class StepDivision:
         sources = self._loaders.training
         if sources and isinstance(sources[0].dataset, Sized):
             self._gossip.set_data(fingerprint(sources[0].dataset))
-        elif self._world.n > 1 and not self._is_site:
+        elif self._world.n > 1 and not self._is_site and (self.has_other_batches or not sources):
             self._say_once(agreement.DATA_UNSEEN)
 
     @property

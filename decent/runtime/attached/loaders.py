@@ -30,7 +30,11 @@ from torch.utils.data import (
     SubsetRandomSampler,
 )
 
-from decent.learning.fingerprint import fingerprint, fingerprint_of_attributes
+from decent.learning.fingerprint import (
+    fingerprint,
+    fingerprint_of_attributes,
+    fingerprint_of_file_names,
+)
 from decent.runtime.attached.losses.tracker import LossTracker
 from decent.runtime.attached.random_numbers import (
     TORCH,
@@ -500,13 +504,14 @@ class LoaderPass:
         self._skipped = 0
 
     def digest_of_data(self) -> int:
-        """Return a digest of the samples that this pass may load; 0 for a stream."""
+        """Return a digest of the samples that this pass may load."""
+        dataset = self.source.dataset
+        if self._is_stream or not isinstance(dataset, Sized):
+            return fingerprint_of_file_names(dataset)
         sampler = getattr(self._sampler, "sampler", self._sampler)
-        is_subset = isinstance(sampler, SubsetRandomSampler)
-        parts = self.source.dataset, sorted(map(int, sampler.indices if is_subset else ()))
-        if self._is_stream or not isinstance(parts[0], Sized):
-            return 0
-        return sum(fingerprint(each) + fingerprint_of_attributes(each) for each in parts) % 2**48
+        chosen = sampler.indices if isinstance(sampler, SubsetRandomSampler) else ()
+        digests = fingerprint(dataset), fingerprint_of_attributes(dataset)
+        return (sum(digests) + fingerprint(sorted(map(int, chosen)))) % 2**48
 
     def ask_for_other_size(self) -> None:
         """Make the next batch that is loaded whole, or a smaller part if memory is lacking."""

@@ -187,13 +187,10 @@ class ScriptTraining:
         if current is None:
             return Job()
         job = Job(current.source.size)
-        if config.work.data == "private" or config.apart:
+        if config.work.data != "auto" or config.apart:
             return job
-        data = [each.digest_of_data() for each in self._loaders.in_use]
-        return job._replace(
-            data=sum(data) if config.work.data == "auto" else 0,
-            first_batch=current.first_digest if first_step == 0 else 0,
-        )
+        data = sum(each.digest_of_data() for each in self._loaders.in_use)
+        return job._replace(data=data, first_batch=current.first_digest if first_step == 0 else 0)
 
     # this worker's part
 
