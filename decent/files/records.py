@@ -133,6 +133,8 @@ class PartLimits(TypedDict, total=False):
     """those that it sets for torch, which a new interpreter has to load with them"""
     repeats_fully: bool
     """whether it has to load and compute each step while it catches up"""
+    copies_databases: bool
+    """whether it writes to a large database (see `attached.files`)"""
     needs_rank_zero: bool
     """whether it works only with the rank 0 (see `attached.main_process`)"""
 

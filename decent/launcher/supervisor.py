@@ -573,10 +573,13 @@ class Supervisor:
             return
         done = [each for each in self.processes if each.state == "done"]
         first = self.processes[0]
-        if done and first.state in ("dead", "left") and hidden.reveal(done[0].folder.hidden):
+        if done and first.state in ("dead", "left") and self.config.script.is_set:
+            files = "Files that the script writes only in its main process may be missing here"
+            if hidden.reveal(done[0].folder.hidden):
+                files = f"The script's files are those of worker {done[0].worker}. {files}"
             for fault in self.faults:
                 if fault["worker"] == first.worker:
-                    fault["what"] += f". The script's files are those of worker {done[0].worker}"
+                    fault["what"] += f". {files}"
         for process in done:
             shutil.rmtree(process.folder.hidden, ignore_errors=True)
 

@@ -383,7 +383,8 @@ def _describe_bad_exit(result: WorkerResult, apart: bool) -> str:
     ends = {
         "none": "did not create a decent.Gossip, and made no step with an optimizer of torch, so "
         "it was not merged. If it starts another program that trains, launch that script or "
-        f"notebook itself. If it trains in another way, add these lines:\n{LINES_TO_ADD}",
+        "notebook itself. If it trains in another way, or its code mentions Gossip without "
+        f"creating one, add these lines:\n{LINES_TO_ADD}",
         "unsaid": f"exited {after} without cleaning up, as os._exit() does; {model}",
         "training": f"ended {after} without calling gossip.merge(); {model}",
         "merging": f"left gossip.merge() {after}, before the merge was complete; {model}",

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing
+
 import pytest
 from real.runs import Project
 
@@ -75,6 +78,7 @@ def test_a_seed_by_rank_keeps_the_batches_and_a_barrier_waits(project: Project) 
 
 OTHER_USES = {
     "a GPU": ("accelerate", f"['the only one'][{STATE}.process_index]"),
+    "a file": ("torchrun", "os.stat(toy.__file__ + dist.get_rank() * '1')"),
     "a shard": (
         "torchrun",
         "rows = toy.rows()[dist.get_rank() :: dist.get_world_size()]\n"
@@ -101,3 +105,22 @@ def test_a_script_that_needs_the_rank_zero_gets_it(project: Project, use: str) -
     both.check_divided(2)
     assert both.together.noted("same", 1) == both.alone.noted("same")
     assert "needs the rank 0" in str(run.summary["notices"])
+
+
+def test_a_large_database_gets_each_row_once(project: Project) -> None:
+    script = changed(
+        Habits().script(),
+        "step = 0",
+        "step = 0\nfrom decent.runtime.attached import files\nfiles.LARGE_DATABASE = 0\n"
+        "log = __import__('sqlite3').connect('log.db', isolation_level=None)\n"
+        "log.execute('create table if not exists epochs (number)')",
+        *(
+            "    model.eval()",
+            "    log.execute(f'insert into epochs values ({epoch})'); model.eval()",
+        ),
+    )
+    both = Comparison(project, script)
+    with closing(sqlite3.connect(both.together.folder / "log.db")) as log:
+        log.execute("create table epochs (number)")
+        both.run_together(2).check_merged([0, 1])
+        assert log.execute("select * from epochs").fetchall() == [(0,), (1,), (2,)]

@@ -28,7 +28,9 @@ from types import ModuleType
 from typing import Any
 
 from decent.files.hidden import Overlay, files_below, reveal
+from decent.runtime.attached import limits
 from decent.runtime.shared.imports import after_import
+from decent.runtime.world import here
 from decent.system import WINDOWS
 from decent.system.shell import quote
 
@@ -79,7 +81,9 @@ PRIVATE_FILE, PRIVATE_FOLDER = 0o600, 0o700
 """the modes with which the module tempfile creates them"""
 SHELL_WORD = re.compile(r"""(?:"[^"]*"|'[^']*'|[^\s;&|<>()"'])+""")
 LARGE_DATABASE = 2**26
-"""bytes from which a database is taken for a data set, and not copied"""
+"""bytes from which a database is taken for a data set, and not copied until it is written to"""
+SQL_WRITES = 9, 18, 23
+"""SQLite's codes of DELETE, INSERT and UPDATE"""
 PATIENCE_S = 10.0
 """to wait for a folder of the main process. It halves whenever it runs out."""
 POLL_S = 0.01
@@ -263,13 +267,22 @@ class OwnFiles:
             return call(path, *more, **options)
         own = self._overlay.for_writing(path)
         if not (os.path.exists(own) or self._overlay.is_new(path)) and os.path.exists(path):
-            if os.path.getsize(path) > LARGE_DATABASE:
-                return call(path, *more, **options)
+            if os.path.getsize(path) > LARGE_DATABASE and "copies_databases" not in here().limits:
+                connection = call(path, *more, **options)
+                connection.set_authorizer(self._before_statement)
+                return connection
             draft = f"{own}.{os.urandom(4).hex()}"  # a loader's processes all come here at once
             with closing(call(path)) as source, closing(call(draft)) as target:
                 source.backup(target)
             shutil.move(draft, own)
         return call(own, *more, **options)
+
+    def _before_statement(self, action: int, table: Any, _: Any, schema: Any, *__: Any) -> int:
+        """Start again with copies of large databases, if the script is about to write to one."""
+        if self._is_on and action in SQL_WRITES and schema == "main" and table != "sqlite_master":
+            why = "the script writes to a large database, so it starts again with a copy of it"
+            limits.restart(here(), {"copies_databases": True}, why)
+        return 0  # SQLITE_OK
 
     def _change(self, call: Call, path: Any, *more: Any, **options: Any) -> None:
         """Change the worker's copy of a file. The real file is left to the main process."""

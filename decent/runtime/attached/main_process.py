@@ -97,8 +97,6 @@ def compare_with_main(job: Any) -> None:
     if is_main():
         preparing.announce_milestone(str(job))
     restart_as_first(unless_main_has=job)
-    if here().limits.get("needs_rank_zero"):
-        here().warnings.append(AS_FIRST)
 
 
 class LocalBarriers:

@@ -252,6 +252,8 @@ class ScriptObserver:
         )
         self.training.division.has_privacy = world.has_privacy
         self.loaders.steps = self.training
+        if is_first and "needs_rank_zero" in world.limits:
+            self.training.gossip.warn(main_process.AS_FIRST)
         world.report({"changed_after_merge": 0.0})
         if self._logs is not None and is_first:
             self._logs.on_first_step(self.training.is_catching_up)

@@ -141,9 +141,9 @@ def retrying_with_other_parts(world: World, script: ScriptObserver | None) -> It
             error = raised.__context__ if raised.code else None
         if script is None or error is None or world.stop.asked:
             raise
-        if isinstance(error, DecentError | OSError):
+        if isinstance(error, DecentError):
             raise
-        restart = script.prepare_restart(error)
+        restart = None if isinstance(error, OSError) else script.prepare_restart(error)
         if restart is None:
             if not world.phases:
                 main_process.restart_as_first()
