@@ -124,6 +124,11 @@ WHOLE = {
     "how each term": changed(PLAIN, LOSS, f"{LOSS} + 1e-6 * model.net(batch['x']).norm()"),
     "batch norm": changed(PLAIN, "toy.Sums()", "toy.Sums()\nmodel.norm = torch.nn.BatchNorm1d(1)"),
     "fails on a smaller batch": changed(PLAIN, LOSS, f"{LOSS} + 0 * batch['x'].view(8, 4).sum()"),
+    "rescales its gradients": changed(
+        PLAIN,
+        "optimizer.step()",
+        "model.net.weight.grad /= 1 + model.net.weight.grad.norm(); optimizer.step()",
+    ),
     "work.batches": PLAIN,
 }
 

@@ -254,6 +254,8 @@ class StepDivision:
             self._set_split(choice.whole_batches("decent sees no loss", choice.STATE_LOSS))
         elif self.has_other_batches:
             self._set_split(OTHER_BATCHES)
+        elif self.stored.whole_because:
+            self._set_split(choice.whole_batches(self.stored.whole_because))
         elif any(each.part.is_whole for each in peers.values()):
             self._set_split(choice.whole_batches("another worker cannot divide them"))
         elif self._gossip.keeps_in_step and not peers and self._gossip.peers_with_other_data():

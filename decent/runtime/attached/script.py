@@ -399,6 +399,8 @@ class ScriptObserver:
             result = backward(factor)
         finally:
             self._is_in_backward = False
+        if training is not None and result is None:
+            training.after_backward()
         if has_no_optimizer:
             self._own_steps.after_backward(has_new_batch=self.backward_calls_on_batch == 1)
         return result

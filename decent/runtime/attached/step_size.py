@@ -20,7 +20,7 @@ A step that overflows does not count, as for the optimizer. A fused one leaves i
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from weakref import WeakKeyDictionary
 
 import torch
@@ -108,6 +108,42 @@ class GradientNorm:
             self._noise = 1 - max(0.0, *cosines) / count if count else 0.0
 
 
+class OwnRule:
+    """Notices code of the script that clips or normalises gradients, and so gets no factor.
+
+    Other code multiplies each value by a constant, or by the power of two of a loss scale. What it
+    makes of a gradient is what the `optimizers` get, or with `has_own_steps`, the weights' change.
+    """
+
+    def __init__(self, optimizers: Sequence[Optimizer], has_own_steps: bool) -> None:
+        self._watched = _watched_parameters(optimizers)
+        self._has_own_steps = has_own_steps
+        self._before: tuple[Tensor, Tensor] | None = None  # the gradients and the weights
+        self._factors: Tensor | float = math.nan  # their logarithms, at the latest check
+        self._reader = LateReader()
+
+    def after_backward(self, step: int) -> None:
+        """Take samples, if this step is checked."""
+        if _is_due(step):
+            self._before = _sample_gradients(self._watched), _sample(self._watched, Tensor.detach)
+
+    def is_nonlinear(self) -> bool:
+        """Return whether many factors differ from those of an earlier step."""
+        if self._before is None:
+            return False
+        gradients, weights = self._before
+        self._before = None
+        if self._has_own_steps:
+            used = weights - _sample(self._watched, Tensor.detach)
+        else:
+            used = _sample_gradients(self._watched)
+        factors = (used / gradients).abs().log2()
+        change = factors - self._factors
+        self._factors = factors.where(factors.isfinite(), self._factors)
+        is_other = (change - change.round()).abs() > 0.02
+        return bool(self._reader.read(is_other.sum() > change.isfinite().sum() / 4))
+
+
 class _RecentGradients:
     """Samples of the three latest gradients that count. The host never waits for a GPU here."""
 
@@ -141,14 +177,18 @@ def _watched_parameters(optimizers: Sequence[Optimizer]) -> list[Tensor]:
 
 def _sample_gradients(parameters: Sequence[Tensor]) -> Tensor:
     """Return some values of the gradients, scaled so that they have about the norm of all."""
+    return _sample(parameters, lambda parameter: parameter.grad)
+
+
+def _sample(parameters: Sequence[Tensor], read: Callable[[Tensor], Tensor | None]) -> Tensor:
     device = parameters[0].device
     values = []
     for parameter in parameters:
-        gradient = parameter.grad
+        tensor = read(parameter)
         stride = parameter.numel() // VALUES | 1
-        if gradient is None or gradient.is_sparse:
+        if tensor is None or tensor.is_sparse:
             values.append(torch.zeros(-(-parameter.numel() // stride), device=device))
         else:
-            sample = gradient.detach().reshape(-1)[::stride].real.to(device, torch.float32)
+            sample = tensor.detach().reshape(-1)[::stride].real.to(device, torch.float32)
             values.append(sample * math.sqrt(stride))
     return torch.cat(values)

@@ -41,7 +41,7 @@ from decent.runtime.attached.model import ScriptModel
 from decent.runtime.attached.overlap import SHORTEST_S, StepOverlap
 from decent.runtime.attached.own_steps import ScriptOptimizer
 from decent.runtime.attached.restores import RestoreDetector, Restores
-from decent.runtime.attached.step_size import GradientNorm, StepSize
+from decent.runtime.attached.step_size import GradientNorm, OwnRule, StepSize
 from decent.runtime.training_process.first_batch import batch_digest
 from decent.runtime.world import World
 from decent.system.resources import PageFaults, time_without_core_s
@@ -100,6 +100,7 @@ class ScriptTraining:
         self._loaders = loaders
         self._numbers = loaders.numbers
         self._norm: GradientNorm | None = None  # once the script clips
+        self._own_rule = OwnRule(optimizers, isinstance(optimizers[0], ScriptOptimizer))
         self._data_digest = 0  # of a recent step without a loader
         self._only_counts = False  # the present step
         self._own_batches = 1.0  # the share of the present step's batches
@@ -299,6 +300,12 @@ class ScriptTraining:
         if is_due and not (self._loaders.training or self.division.has_privacy):
             self._data_digest = int(batch_digest(graph.saved_data(loss), 1024)[:8] or "0", 16)
 
+    def after_backward(self) -> None:
+        """Watch what the script does with its gradients, unless it leaves clipping to torch."""
+        is_divided = self.division.is_divided and self._world.n > 1
+        if is_divided and self._norm is None and not self.skips_current_step:
+            self._own_rule.after_backward(self.step)
+
     def norm_factor(self, for_limit: bool) -> float:
         """Return how much larger the present gradient's norm is than that of the whole batch.
 
@@ -323,6 +330,8 @@ class ScriptTraining:
         self._only_counts = is_early and time.perf_counter() < self._stepped_s + LOOK_S
         if self._only_counts:
             return
+        if self._own_rule.is_nonlinear() and self._norm is None:
+            self.division.stored.whole_because = "the script's own code rescales its gradients"
         self._follow_restore(begins_pass=False)
         if self._meetings is not None and not self.is_merged:
             self._meetings.before_step()
