@@ -100,6 +100,10 @@ class Snapshot:
             if marks[number] != self._marks[number] or bool((parts[number] != before).any())
         }
 
+    def has_shrunk(self) -> bool:
+        """Return whether the numbers have lost more than half of their norm."""
+        return bool(_join(self._read_parts()).float().norm() < self._values.float().norm() / 2)
+
     def is_clamped(self) -> bool:
         """Return whether each number that has changed is 0 now, or an extreme of its tensor."""
         parts = zip(self._tensors, self._values.split(self._sizes), strict=True)

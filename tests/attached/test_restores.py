@@ -45,10 +45,21 @@ for epoch in range(3):
         toy.note(**{f"epoch {epoch}": batch["i"].tolist()})
 toy.note_loss(model)
 """
+ONLY_WEIGHT = "\nmodel.net.bias.register_hook(torch.zeros_like)"
+BY_HAND = """
+del optimizer
+def step(batch, rate=0.1):
+    model.zero_grad()
+    model(**batch)["loss"].backward()
+    for each in model.parameters():
+        each.data -= rate * each.grad
+"""
 HABITS = {
     "a range test": EXPLODE + "model.load_state_dict(saved)",
     "a new start": EXPLODE + "model.net.reset_parameters()",
     "a roll-back": SPIKE,
+    "one layer": ONLY_WEIGHT + EXPLODE + "model.net.weight.data.copy_(saved['net.weight'])",
+    "steps by hand": BY_HAND + EXPLODE + "model.load_state_dict(saved)",
 }
 
 
@@ -62,6 +73,8 @@ HABITS = {
         ("a range test", "local-sgd", 2),
         ("a new start", "gossip", 2),
         ("a roll-back", "all", 3),
+        ("one layer", "all", 2),
+        ("steps by hand", "gossip", 2),
         ("a roll-back", "gossip", 2),
     ],
 )

@@ -105,13 +105,16 @@ class ModelSyncPoints:
     def change_by_script(self, may_wait: bool) -> float:
         """Return the share of their norm by which the script has moved most weights since a step.
 
+        That is infinite if they have shrunk to less than half, as when a divergence is undone.
         Unless it `may_wait` for a GPU, it looks there only after a rare write that torch counts.
         """
         values = self.common_values or self._values
         is_free = may_wait or self._learnable[0].is_cpu
         if not is_free and (self.is_constrained or not values.has_counted_writes()):
             return 0.0
-        return values.median_distance() if values.has_changed() else 0.0
+        if not values.has_changed():
+            return 0.0
+        return math.inf if values.has_shrunk() else values.median_distance()
 
     def before_step(self) -> None:
         """Restore the local changes that were set aside when the common model was loaded."""

@@ -6,6 +6,7 @@ gets the smallest batch, and its optimizers do nothing. `catching_up` handles a 
 
 from __future__ import annotations
 
+import math
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -342,9 +343,9 @@ class ScriptTraining:
         session = self.gossip.peer_session
         if meetings is None or session is None or self.is_merged:
             return
-        if isinstance(self.optimizers[0], ScriptOptimizer):  # whose writes are the steps
-            return
         change = meetings.change_by_script(may_wait=begins_pass)
+        if isinstance(self.optimizers[0], ScriptOptimizer) and change < math.inf:  # it is a step
+            return
         if not self._detector.is_restore(change, self.step) or self.gossip.peers_with_other_data():
             return
         restores = Restores(self.gossip, session, self.division, self._positions)
