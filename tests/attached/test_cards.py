@@ -94,6 +94,11 @@ def test_a_small_card_takes_a_small_part(project: Project, rooms: tuple[int, int
     assert project.run.summary["notices"] == []
 
 
+def test_a_batch_that_fits_on_no_cards_together_ends_the_run(project: Project) -> None:
+    launch(project, "room=20,20 epochs=6", may_die=[0, 1])
+    assert "have memory for only" in project.run.faults[0]
+
+
 def test_a_card_with_room_for_only_the_smallest_part_measures_a_summed_loss(
     project: Project,
 ) -> None:

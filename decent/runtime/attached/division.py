@@ -38,6 +38,8 @@ TELL_S = 0.1
 POLL_S = 0.02
 LATE_LOADER = 3
 """steps within which a script may yet show that its batches come from a loader"""
+MOST_SHORT_STEPS = 20
+"""in a row that may leave samples out for lack of memory, as while a larger card restarts"""
 OTHER_BATCHES = choice.whole_batches(agreement.OTHER_BATCH, agreement.SEED_THE_ORDER)
 STALLED = (
     "worker {worker} made no step for a long time, so the others went on without it. If the script "
@@ -105,6 +107,7 @@ class StepDivision:
         self._told_s = -math.inf
         self._polled_s = -math.inf  # in a meeting
         self._sizes: tuple[int, ...] = ()  # of the parts in the latest step
+        self._short_steps = 0
         self._said = set[str]()
         self._stalls = Stalls()
         self._shared = deque[SharedValue](maxlen=3)
@@ -329,22 +332,23 @@ class StepDivision:
                 self._gossip.warn(text)
 
     def _explain_parts(self) -> None:
-        """Say when this worker loses its part, or if samples are left out."""
+        """Say when this worker loses its part. Raise ConfigError if a batch fits nowhere."""
         chooser = self._chooser
         step = self._positions.step
-        sizes = chooser.sizes_at(step)
-        if sizes == self._sizes or not sizes:
-            return
-        self._sizes = sizes
         me = self._world.me
-        if sum(sizes) < chooser.grid.items and chooser.share_at(step):
-            text = (
-                f"in some steps, the workers had memory for only {sum(sizes)} of the "
-                f"{chooser.grid.items} samples, and left out the others. Use a smaller batch"
+        sizes = chooser.sizes_at(step)
+        is_short = 0 < sum(sizes) < chooser.grid.items and chooser.share_at(step)
+        self._short_steps = self._short_steps + 1 if is_short else 0
+        if self._short_steps > MOST_SHORT_STEPS:
+            self._gossip.take_checkpoint()
+            raise ConfigError(
+                f"the workers have memory for only {sum(sizes)} of the {chooser.grid.items} "
+                "samples of a batch",
+                remedy="use a smaller batch, or resume with more machines",
             )
-            self._gossip.warn(text)
-            say(f"worker {me}: {text}")
-        elif chooser.share_at(step - 1) and (text := self._why_no_part()):
+        has_changed = sizes and sizes != self._sizes and chooser.share_at(step - 1)
+        self._sizes = sizes or self._sizes
+        if has_changed and (text := self._why_no_part()):
             say(f"worker {me}: the others train on its samples from step {step} on: {text}")
 
     def _why_no_part(self) -> str:
