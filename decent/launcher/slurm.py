@@ -47,7 +47,7 @@ def launch(workers: int, threads: int, gpus: int, arguments: Sequence[str]) -> N
     a new one."""
     require_linux("--engine slurm")
     os.environ.setdefault("DECENT_TOKEN", secrets.token_urlsafe(24))
-    lacks_gpu = gpus == 1 and "SLURM_GPUS_PER_TASK" not in os.environ
+    lacks_gpu = gpus == 1 and not os.environ.keys() & {"SLURM_GPUS_PER_TASK", "SLURM_JOB_GPUS"}
     if lacks_gpu and "gpu" in _answer_of("sinfo", "--noheader", "--format=%G"):
         warnings.warn(NO_GPU, InputWarning, stacklevel=2)
     srun = srun_command(workers, threads, gpus, arguments, in_job="SLURM_JOB_ID" in os.environ)
