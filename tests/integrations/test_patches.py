@@ -37,7 +37,7 @@ PATCHED = {
         "torch.amp:GradScaler": "step scale update",
         "torch.autograd": "backward grad",
         "torch.distributed": f"init_process_group get_rank barrier {hooks.ROOTED}",
-        "torch.nn:Module": "train state_dict load_state_dict",
+        "torch.nn:Module": "train state_dict load_state_dict _apply __getstate__",
         "torch.nn.utils": f"{CLIPPING} clip_grads_with_norm_",
         "torch.nn.utils.clip_grad": CLIPPING,
         "torch.optim:Optimizer": "__init__",
