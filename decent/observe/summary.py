@@ -149,7 +149,8 @@ def summarise(
     }
     among = summary["merged_among"]
     measured = [results[me] for me in among if results.get(me, {}).get("merged")]
-    if script and config.work.data == "private" and measured:
+    has_privacy = any(each.get("has_privacy") for each in measured)  # then only its own are known
+    if script and measured and (config.work.data == "private" or has_privacy):
         summary["merged"] = _mean_over_sites(measured)
         summary["measured_by"] = [each["id"] for each in measured]
     if "compressor" in method:

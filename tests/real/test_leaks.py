@@ -211,6 +211,7 @@ def test_opacus_with_gossip_has_secret_noise_and_sends_no_measure(
     for me, site in enumerate(sites):
         site.check_exit(0)
         assert site.run.summary["workers"][me]["merged"] == {"score": (87653 + me) * 1e4}
+        assert site.run.summary["measured_by"] == [me]
         assert not site.files_with(f"{87654 - me}0000.")
         assert "first_batch" not in site.run.result_of(1 - me)
         noise += site.run.said(me, "noise")

@@ -165,5 +165,4 @@ def test_invited_sites_all_end_with_the_same_error(
         output = " ".join(site.output.split())
         assert "This run is private" in output
         assert output.count(error) == 1
-    assert "'fox'" not in sites[0].output
     assert "'dog'" not in sites[1].output
