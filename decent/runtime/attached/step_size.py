@@ -122,9 +122,10 @@ class OwnRule:
         self._factors: Tensor | float = math.nan  # their logarithms, at the latest check
         self._reader = LateReader()
 
-    def after_backward(self, step: int) -> None:
+    def after_backward(self, step: int, is_needed: bool = True) -> None:
         """Take samples, if this step is checked."""
-        if _is_due(step):
+        self._before = None  # those of a closure's backward pass would be stale now
+        if is_needed and _is_due(step):
             self._before = _sample_gradients(self._watched), _sample(self._watched, Tensor.detach)
 
     def is_nonlinear(self) -> bool:

@@ -303,9 +303,8 @@ class ScriptTraining:
 
     def after_backward(self) -> None:
         """Watch what the script does with its gradients, unless it leaves clipping to torch."""
-        is_divided = self.division.is_divided and self._world.n > 1
-        if is_divided and self._norm is None and not self.skips_current_step:
-            self._own_rule.after_backward(self.step)
+        has_part = self.division.is_divided and self._world.n > 1 and not self.skips_current_step
+        self._own_rule.after_backward(self.step, has_part and self._norm is None)
 
     def norm_factor(self, for_limit: bool) -> float:
         """Return how much larger the present gradient's norm is than that of the whole batch.
