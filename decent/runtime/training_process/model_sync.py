@@ -111,7 +111,7 @@ def access_tensors(tensors: Sequence[Tensor], action: int, values: Tensor | None
     flat = torch.cat([each.reshape(-1) for each in tensors])
     if values is None:
         return flat
-    new = values if action == SET else flat.to(values.dtype) + values
+    new = values if action == SET else flat.to(values.dtype).add_(values)
     sizes = [each.numel() for each in tensors]
     for tensor, part in zip(tensors, torch.split(new, sizes), strict=True):
         tensor.copy_(part.view(tensor.shape))
