@@ -12,8 +12,9 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Any
 
-from torch.distributed import TCPStore
+from torch import distributed
 from torch.multiprocessing.spawn import ProcessContext, ProcessException, spawn
 
 from decent.files.worker_log import say
@@ -65,7 +66,7 @@ def running_other_ranks(world: World, main: Main) -> Iterator[None]:
             process.kill()
 
 
-def _serve_store_on_loopback() -> TCPStore:
+def _serve_store_on_loopback() -> Any:
     """Start the store that `init_process_group` will share: its own would accept other machines.
 
     Gloo and NCCL are kept on the loopback interface too.
@@ -76,7 +77,8 @@ def _serve_store_on_loopback() -> TCPStore:
             os.environ.setdefault("NCCL_SOCKET_IFNAME", name)
     listener = socket.create_server((sockets.LOOPBACK, 0))
     place = listener.getsockname()
-    return TCPStore(
+    stores: Any = distributed  # which does not export them for type checkers
+    return stores.TCPStore(
         *place,
         is_master=True,
         multi_tenant=True,
