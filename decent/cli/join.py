@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
-from msgspec import structs
 
 from decent import __version__
 from decent.cli import options
@@ -104,6 +103,8 @@ def join(
       decent join CODE -- --data photos/
       decent join
     """
+    from msgspec import structs
+
     from decent.cli import run
     from decent.files.outputs import new_name
     from decent.launcher.friends import folders
@@ -329,6 +330,8 @@ def _ask_for_consent(
 ) -> VirtualEnvironment | None:
     """Show the code, libraries and data to be received, and ask for the user's consent. Return the
     virtual environment to switch to if libraries are missing, else None."""
+    from msgspec import structs
+
     from decent.launcher.friends.environment import VirtualEnvironment
 
     offer = found.offer
