@@ -100,7 +100,7 @@ def _parts_of(data: Any) -> Iterator[Any]:
         yield from data.datasets
         return
     if isinstance(data, Subset):
-        yield data.dataset
+        yield from (data.dataset, np.asarray(data.indices))
         return
     outside = inspect.getclosurevars(type(data).__getitem__)
     for value in [*vars(data).values(), *outside.nonlocals.values(), *outside.globals.values()]:
