@@ -48,6 +48,8 @@ DIVIDED = {
         "n / m",
     ),
     "tokens": ("n = 0", "n += x.numel()", "n"),
+    "the latest size": ("n = 0", "n = len(x)", "n == len(x)"),
+    "a size that is cleared": ("n = 0", "n = len(x) * (number % 2)", "n == len(x)"),
     "steps": ("n = 0", "n += 1", "n"),
     "samples by the nominal size": ("n = 0", "n += 16", "n"),
     "the step of an event": ("n = 0", "n = number if number % 7 == 0 else n", "n"),
@@ -157,6 +159,7 @@ DEFAULTS = {"sampler": "shuffled", "size": 8, "accumulated": 1, "prepares": Fals
 RUNS = {
     "a plain loop": ({}, ""),
     "processes that load": ({"sampler": "processes"}, ""),
+    "one batch in a pass": ({"size": 120}, ""),
     "a stream": ({"sampler": "stream"}, ""),
     "Accelerate": ({"prepares": True}, ""),
     "accumulated batches": ({"prepares": True, "size": 1, "accumulated": 4}, "adds up its losses"),
@@ -175,4 +178,4 @@ def test_every_worker_counts_all_samples(project: Project, name: str) -> None:
     if because:
         assert because in run.log(0)
     else:
-        both.check_divided(2)
+        assert sum(len(both.together.noted("read", each)[-1]) for each in (0, 1)) in (8, 120)

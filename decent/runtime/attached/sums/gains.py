@@ -45,6 +45,7 @@ class Batch(NamedTuple):
     seconds: float
     scalars: dict[Any, Scalar]
     read: set[float] | None
+    begins_pass: bool
 
 
 class Gains:
@@ -52,18 +53,13 @@ class Gains:
 
     def __init__(self) -> None:
         self.kind = Kind.UNKNOWN
+        self.needs_other_size = False
         self._is_from_array: bool | None = None
         self._gains = deque[tuple[float, Batch]](maxlen=STEADY)
 
     @property
     def has_grown(self) -> bool:
         return bool(self._gains)
-
-    @property
-    def needs_other_size(self) -> bool:
-        """True if only batches of one size have given it fractions."""
-        has_one_size = len({batch.size for _, batch in self._gains}) == 1
-        return self.kind is Kind.UNKNOWN and has_one_size and self._gains[-1][0] % 1 != 0
 
     @property
     def needs_read_numbers(self) -> bool:
@@ -77,30 +73,55 @@ class Gains:
         ratios = self._ratios(*self._gains[-2]) if len(self._gains) > 1 else []
         return any(is_sum is not None and _is_close(ratio, 1) for ratio, is_sum in ratios)
 
-    def add(self, gain: float, batch: Batch, is_integer: bool, is_array: bool) -> None:
-        """Note the `gain` on a `batch`, and decide the kind if it shows that."""
-        if not (math.isfinite(gain) and (gain or self._gains)):
+    def add(
+        self, before: float, now: float, batch: Batch, is_integer: bool, is_array: bool
+    ) -> None:
+        """Note the values `before` a `batch` and `now`, and decide the kind if they show it."""
+        gain = now - before
+        if not math.isfinite(gain) or not now:
             return
-        other = next((each for each in reversed(self._gains) if each[1].size != batch.size), None)
         self._gains.append((gain, batch))
         if is_array or (gain and batch.read is not None):
             self._is_from_array = is_array or gain in (batch.read or ())
-        gains = [each for each, _ in self._gains]
-        ratios = self._ratios(*other) if other and not _is_close(gain, other[0]) else []
-        followed = [is_sum for ratio, is_sum in ratios if _is_close(ratio, 1)]
-        if other and any(_is_close(ratio, batch.size / other[1].size) for ratio, _ in ratios):
-            self.kind = Kind.SAMPLES
-        elif {*followed} - {None}:
-            self.kind = Kind.SAMPLES if any(followed) else Kind.OTHER
-        elif is_integer or all(g % 1 == 0 and g <= each.size for g, each in self._gains):
-            recent = gains[-3:]
-            varies = min(recent) > 0 and recent != sorted(recent)  # a step's number only rises
-            if varies and self._is_from_array is not None:
-                self.kind = Kind.SAMPLES if self._is_from_array else Kind.UNCLEAR
-            elif gain < 0 or (gain and gains.count(gain) == STEADY):
-                self.kind = Kind.OTHER
-        elif len(gains) >= PATIENCE and (other or 0 in gains):
-            self.kind = Kind.UNCLEAR if self._may_sum_samples() else Kind.OTHER
+        if before or batch.begins_pass:  # otherwise the script may just have assigned it
+            is_whole = is_integer or all(g % 1 == 0 and g <= b.size for g, b in self._gains)
+            judge = self._kind_of_count if is_whole else self._kind_by_growth
+            self.needs_other_size = False
+            self.kind = self._kind_by_ratio() or judge()
+
+    def _kind_by_ratio(self) -> Kind | None:
+        gain, batch = self._gains[-1]
+        other = next((each for each in reversed(self._gains) if each[1].size != batch.size), None)
+        if other is None or _is_close(gain, other[0]):
+            return None
+        ratios = self._ratios(*other)
+        followed = {is_sum for ratio, is_sum in ratios if _is_close(ratio, 1)}
+        if any(followed) or any(_is_close(each, batch.size / other[1].size) for each, _ in ratios):
+            return Kind.SAMPLES
+        return Kind.OTHER if False in followed else None
+
+    def _kind_of_count(self) -> Kind:
+        gains = [gain for gain, _ in self._gains]
+        recent = gains[-3:]
+        varies = min(recent) > 0 and recent != sorted(recent)  # a step's number only rises
+        if varies and self._is_from_array is not None:
+            return Kind.SAMPLES if self._is_from_array else Kind.UNCLEAR
+        counts_steps = gains[-1] and gains.count(gains[-1]) == STEADY
+        return Kind.OTHER if gains[-1] < 0 or counts_steps else Kind.UNKNOWN
+
+    def _kind_by_growth(self) -> Kind:
+        if len(self._gains) < PATIENCE:
+            return Kind.UNKNOWN
+        first, *later = (gain / batch.size for gain, batch in self._gains)
+        keeps_growing = all(first * each > first**2 / 4 > 0 for each in later)
+        is_time = all(0 < gain < 2 * batch.seconds for gain, batch in [*self._gains][1:])
+        self.needs_other_size = len({batch.size for _, batch in self._gains}) == 1
+        if self.needs_other_size and keeps_growing:
+            return Kind.UNKNOWN
+        is_accuracy = all(_is_close(g * b.size, round(g * b.size)) for g, b in self._gains)
+        is_constant = all(_is_close(gain, self._gains[0][0]) for gain, _ in self._gains)
+        is_explained = is_time or is_accuracy or is_constant
+        return Kind.UNCLEAR if keeps_growing and not is_explained else Kind.OTHER
 
     def _ratios(self, first: float, earlier: Batch) -> list[tuple[float, bool | None]]:
         """Return the latest gain divided by the `first`, each in units of a scalar of its batch."""
@@ -110,14 +131,6 @@ class Gains:
             for name, now in later.scalars.items()
             if name in earlier.scalars and first * now.value
         ]
-
-    def _may_sum_samples(self) -> bool:
-        first, *later = (gain / batch.size for gain, batch in self._gains)
-        keeps_growing = all(first * each > first**2 / 4 > 0 for each in later)
-        is_time = all(0 < gain < 2 * batch.seconds for gain, batch in [*self._gains][1:])
-        is_accuracy = all(_is_close(g * b.size, round(g * b.size)) for g, b in self._gains)
-        is_constant = all(_is_close(gain, self._gains[0][0]) for gain, _ in self._gains)
-        return keeps_growing and not (is_time or is_accuracy or is_constant)
 
 
 def _is_close(first: float, second: float) -> bool:

@@ -35,14 +35,13 @@ class Sum:
     owed: Any = 0
     """what the other workers' samples would have added, and decent has not added yet"""
 
-    def advance(self, value: Any, share: float) -> Any:
-        """Return the gain on a `share` of a batch. A tensor is not read, so no GPU is awaited."""
+    def advance(self, value: Any, share: float) -> None:
+        """Follow `value` over a `share` of a batch. A tensor is not read, so no GPU is awaited."""
         now = self.measure(value)
-        is_reset = 1 * (abs(now) < abs(now - self.before))
-        gain = now - (1 - is_reset) * self.before
-        self.owed = (1 - is_reset) * self.owed + gain * (1 / share - 1)
+        goes_on = 1 * (abs(now) >= abs(now - self.before))  # or the script has set it to 0
+        gain = now - goes_on * self.before
+        self.owed = goes_on * self.owed + gain * (1 / share - 1)
         self.before = now
-        return gain
 
     def complete(self, value: Any) -> Any:
         """Return `value` with what is owed, in its own type."""
@@ -100,6 +99,7 @@ class PassSums:
         self._sums: list[Sum] = []
         self._empty = set[Path]()  # dictionaries, which get their sums with the first batch
         self._batches = 0
+        self._begins_pass = True
         self._was_whole = True
         self._loss: tuple[Tensor, bool] | None = None
         self._began_s = 0.0
@@ -112,6 +112,7 @@ class PassSums:
     def begin_pass(self) -> None:
         """Note the values with which a pass begins."""
         self._loss = None
+        self._begins_pass = True
         with closing(Variables()) as variables:
             if not self._batches:
                 found = [each for path, value in variables for each in _sums_of(path, value)]
@@ -131,7 +132,8 @@ class PassSums:
         Each has `width` values.
         """
         now_s = time.perf_counter()
-        batch = Batch(size, now_s - self._began_s, {}, READS.stop())
+        batch = Batch(size, now_s - self._began_s, {}, READS.stop(), self._begins_pass)
+        self._begins_pass &= self._loss is None
         self._batches += self._loss is not None
         may_show_more = size < whole or not self._was_whole or self._batches <= PATIENCE
         if (self._sums or self._empty) and self._batches and not self.whole_because:
@@ -140,11 +142,10 @@ class PassSums:
                 for each in self._sums:
                     if (value := variables[each.path]) is None:
                         continue
-                    gain = each.advance(value, size / whole)
+                    before = each.before
+                    each.advance(value, size / whole)
                     if each.gains.kind is Kind.UNKNOWN and may_show_more and self._loss:
-                        if gain and not batch.scalars:
-                            batch.scalars.update(self._scalars(variables, width))
-                        self._observe(variables, each, float(gain), batch)
+                        self._observe(variables, each, float(before), batch, width)
                     if each.gains.kind is Kind.SAMPLES and size < whole and _is_number(value):
                         variables[each.path] = each.complete(value)
             self._sums = [each for each in self._sums if each.gains.kind is not Kind.OTHER]
@@ -160,16 +161,22 @@ class PassSums:
                 self._sums += _sums_of(path, value)
         self._empty = set()
 
-    def _observe(self, variables: Variables, watched: Sum, gain: float, batch: Batch) -> None:
-        """Judge a variable by its latest `gain`, and ask for whole batches if it needs them."""
+    def _observe(
+        self, variables: Variables, watched: Sum, before: float, batch: Batch, width: int
+    ) -> None:
+        """Judge a variable by its latest gain, and ask for whole batches if it needs them."""
+        now = float(watched.before)
+        gain = now - before
+        if gain and not batch.scalars:
+            batch.scalars.update(self._scalars(variables, width))
         value = variables[watched.path]
         gains = watched.gains
         latest = value[-1] if type(value) is list and value else value
-        gains.add(gain, batch, _is_integer(value), is_array=hasattr(latest, "dtype"))
+        gains.add(before, now, batch, _is_integer(value), is_array=hasattr(latest, "dtype"))
         counts_samples = gain == batch.size > 1
         because = ""
         if _is_number(value):
-            self.adds_batches |= bool(gain) and gains.follows_loss
+            self.adds_batches |= bool(gain and before and now) and gains.follows_loss
             if gains.kind is Kind.UNCLEAR:
                 because = "decent cannot tell whether {} is a sum over samples"
             elif counts_samples and self._in_order and self._batches == 1:
