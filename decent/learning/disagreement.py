@@ -11,6 +11,7 @@ from typing import Any, TypedDict
 from torch import Tensor
 from torch.optim import Optimizer
 
+from decent.errors import ConfigError
 from decent.learning.optimizer import parameter_groups
 from decent.model.inventory import ParameterInventory
 
@@ -54,6 +55,17 @@ def _hyperparameters(group: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 
 def _is_number(value: Any) -> bool:
     return isinstance(value, int | float) or (isinstance(value, Tensor) and value.numel() == 1)
+
+
+def refuse_other_settings(own: TrainingSetup, first: TrainingSetup, me: int, rates: bool) -> None:
+    """Raise ConfigError if a hyperparameter differs from worker 0's; `rates` includes `lr`."""
+    for name, value in own["hyperparameters"].items():
+        theirs = first["hyperparameters"].get(name, value)
+        if theirs != value and (rates or name.split()[0] != "lr"):
+            raise ConfigError(
+                f"the optimizer's {name} is {value} at worker {me}, but {theirs} at worker 0",
+                remedy="give the script the same arguments and settings on all machines",
+            )
 
 
 def compare_setups(own: TrainingSetup, first: TrainingSetup, me: int) -> Iterator[str]:

@@ -52,6 +52,12 @@ def test_other_training_sets_are_refused_before_the_first_step(project: Project,
     assert both.together.noted("same") == []
 
 
+def test_other_hyperparameters_are_refused(project: Project) -> None:
+    both = Comparison(project, changed(PLAIN, "lr=0.1", "lr=0.1, weight_decay=toy.ME"))
+    with pytest.raises(InputError, match="weight_decay is 1 at worker 1, but 0 at worker 0"):
+        both.run_together(2, may_die=[0, 1])
+
+
 @pytest.mark.long
 def test_private_data_may_differ(project: Project) -> None:
     loader = f"toy.data.DataLoader({OTHER_DATA['a subset']})"

@@ -30,7 +30,7 @@ from decent.files.digests import digest_of
 from decent.files.run_folder import RunFolder
 from decent.files.worker_log import say
 from decent.files.writing import read_json, write_stored
-from decent.learning.disagreement import TrainingSetup, compare_setups
+from decent.learning.disagreement import TrainingSetup, compare_setups, refuse_other_settings
 from decent.model import buffers
 from decent.model.frozen import quantised_or_offloaded_names
 from decent.model.inventory import ParameterInventory
@@ -126,9 +126,11 @@ def compare_with_first_worker(
     _copy_fixed_tensors(model, world, first["fixed"], rounded)
     keeps = first["parameters"] == own_parameters or world.first_step > first.get("step", 0)
     adopts = is_script and world.config.init == "common" and not keeps and not world.rejoins
-    return InitialModelComparison(
-        adopts, [*compare_setups(setup, first.get("setup", setup), world.me)]
-    )
+    theirs = first.get("setup", setup)
+    if world.is_attached and world.first_step == first.get("step", 0):
+        # Workers with the same data all follow one rate.
+        refuse_other_settings(setup, theirs, world.me, rates=world.config.has_sites)
+    return InitialModelComparison(adopts, [*compare_setups(setup, theirs, world.me)])
 
 
 def _without_packed(described: dict[str, str], packed: set[str]) -> dict[str, str]:
