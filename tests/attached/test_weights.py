@@ -8,7 +8,7 @@ from real.runs import Project
 from safetensors.torch import load_file
 from torch import nn
 
-from attached.compare import Comparison
+from attached.compare import LONG_STEPS, Comparison
 from attached.scripts import Habits
 from attached.test_loops import PLAIN, changed, press_ctrl_c_at
 from attached.test_results import LBFGS
@@ -126,9 +126,11 @@ def test_a_few_zeros_stay_in_the_dense_code(project: Project, averaging: str) ->
     size = int(Limits.dense_from)
     mask = f"(torch.arange({size}) % 1000 > 3)"
     loss = f"(model.more * {mask} * torch.randn({size})).mean()"
-    script = with_parameter(PLAIN, f"torch.randn({size}) * {mask}", loss)
+    script = with_parameter(LONG_STEPS + PLAIN, f"torch.randn({size}) * {mask}", loss)
+    check = f"optimizer.step(); assert not model.more[~{mask}].any()"
+    script = changed(script, "optimizer.step()", check)
     both = Comparison(project, script)
-    run = both.run_together(2, f"averaging={averaging}", "exchange.bandwidth=20Mbit")
+    run = both.run_together(2, f"averaging={averaging}", "exchange.bandwidth=2Mbit")
     both.check_saved_is_merged()
     assert not run.merged["more"][torch.arange(size) % 1000 <= 3].any()
 
