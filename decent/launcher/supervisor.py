@@ -60,6 +60,7 @@ WRITE_S = 60.0
 
 PEERS_FAILED = "all its neighbours had failed. To let it continue alone, set merge.alone = true"
 NO_TRAINING = "its script has ended without training"
+FILES_MISSING = "Files that the script writes only in its main process may be missing here"
 NOT_RESTARTED = (
     "It was not restarted, because that is only possible in the first training of a script"
 )
@@ -574,7 +575,7 @@ class Supervisor:
         done = [each for each in self.processes if each.state == "done"]
         first = self.processes[0]
         if done and first.state in ("dead", "left") and self.config.script.is_set:
-            files = "Files that the script writes only in its main process may be missing here"
+            files = FILES_MISSING
             if hidden.reveal(done[0].folder.hidden):
                 files = f"The script's files are those of worker {done[0].worker}. {files}"
             for fault in self.faults:

@@ -106,11 +106,11 @@ class Snapshot:
 
     def is_clamped(self) -> bool:
         """Return whether each number that has changed is 0 now, or an extreme of its tensor."""
-        parts = zip(self._tensors, self._values.split(self._sizes), strict=True)
+        parts = zip(self._tensors, torch.split(self._values, self._sizes), strict=True)
         return [(each.dtype, each.device) for each in self._tensors] == self._kinds and all(
             bool((now == 0) | (now == each.min()) | (now == each.max()))
             for each, before in parts
-            for now in sample(each)[sample(each) != before.to(each.device)].unique()
+            for now in torch.unique(sample(each)[sample(each) != before.to(each.device)])
         )
 
     def distance(self) -> float | None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from cli.conftest import decent
 
-from decent.config import Config
+from decent.config import Config, RuntimeTable
 from decent.errors import ConfigError
 from decent.launcher.capacity import check_capacity, memory_mb, open_files, startup_time_s
 from decent.runtime.process.reports import send_status
@@ -50,8 +50,9 @@ def test_looking_at_thousands_of_workers_is_quick(monkeypatch: pytest.MonkeyPatc
     ring = family("ring", 5000)
     looked_at: list[str] = []
     monkeypatch.setattr(configured, "is_local", lambda address: not looked_at.append(address))
+    config = Config(runtime=RuntimeTable(encrypt=False))
     for worker in range(ring.n):
-        configured.find_key_file(Config(), ring, worker)
+        configured.find_key_file(config, ring, worker)
     assert len(looked_at) == ring.n
     assert len(with_links(ring).links or ()) == len(ring.edges)
 

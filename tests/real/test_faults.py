@@ -8,6 +8,7 @@ import pytest
 from launcher.jobs import below
 
 from decent.files.records import Status
+from decent.launcher.supervisor import FILES_MISSING
 from real.learner import START, STRIDE
 from real.runs import Project, send
 
@@ -42,7 +43,7 @@ def test_workers_are_killed_in_training_and_in_the_merge(project: Project) -> No
 
     run = project.launch(TWO_DIE, 4, act=kill_in_the_merge, may_die=[0, 3])
     run.check_merged([1, 2], failed=[0, 3])
-    assert run.faults == {0: KILLED, 3: KILLED}
+    assert run.faults == {0: f"{KILLED}. {FILES_MISSING}", 3: KILLED}
     assert run.summary["restarts"] == []
     assert [each["state"] for each in project.statuses] == ["dead", "done", "done", "dead"]
     assert [each["alive"] for each in run.summary["workers"]] == [False, True, True, False]

@@ -337,15 +337,15 @@ class StepDivision:
         step = self._positions.step
         me = self._world.me
         sizes = chooser.sizes_at(step)
-        is_short = 0 < sum(sizes) < chooser.grid.items and chooser.share_at(step)
+        items = chooser.grid.items
+        is_short = 0 < sum(sizes) < items and chooser.share_at(step)
         self._short_steps = self._short_steps + 1 if is_short else 0
-        if self._short_steps > MOST_SHORT_STEPS:
-            self._gossip.take_checkpoint()
-            raise ConfigError(
-                f"the workers have memory for only {sum(sizes)} of the {chooser.grid.items} "
-                "samples of a batch",
-                remedy="use a smaller batch, or resume with more machines",
-            )
+        if is_short:
+            text = f"the workers have memory for only {sum(sizes)} of the {items} samples"
+            if self._short_steps > MOST_SHORT_STEPS:
+                self._gossip.take_checkpoint()
+                raise ConfigError(text, remedy="use a smaller batch, or resume with more machines")
+            self._say_once(f"{text}, so a few steps leave out the others", warns=True)
         has_changed = sizes and sizes != self._sizes and chooser.share_at(step - 1)
         self._sizes = sizes or self._sizes
         if has_changed and (text := self._why_no_part()):
