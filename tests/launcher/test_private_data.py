@@ -106,7 +106,15 @@ def outputs_of_two_sites(
 ) -> list[str]:
     """Run `CLASSES` on two machines. The code in `data` chooses each one's `own` samples."""
     project.write(CLASSES.format(data=f"import decent; me = decent.world().me\n{data}"))
-    options = "-n", "2", "--rendezvous", f"{place.host}:{place.port}", *more, "train.py"
+    options = (
+        "-n",
+        "2",
+        "--rendezvous",
+        f"{place.host}:{place.port}",
+        "--private",
+        *more,
+        "train.py",
+    )
     commands = [project.start("worker", "--place", me, "-o", me, *options) for me in "01"]
     for command in commands:
         project.check_exit(command, 0)
@@ -151,7 +159,9 @@ trainer.save_metrics("eval", trainer.evaluate())
 @pytest.mark.long
 def test_an_unchanged_trainer_is_compared(project: Project) -> None:
     project.write(TRAINER)
-    project.check_exit(project.start("launch", "-n", "2", "--compare", "-o", "run", "train.py"), 0)
+    project.check_exit(
+        project.start("launch", "-n", "2", "--private", "--compare", "-o", "run", "train.py"), 0
+    )
     summary = project.run.summary
     for worker in summary["workers"]:
         alone = summary["compare"]["sites"][str(worker["id"])]["eval_loss"]

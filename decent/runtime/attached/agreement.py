@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from decent.errors import ConfigError, DataDiffer
 from decent.worker.parts.positions import PeerProgress
@@ -153,6 +153,12 @@ def check_data(me: int, own: Job, others: Mapping[int, Job]) -> None:
                 "fixed seed, and do not split by the rank. If the data are meant to differ, use "
                 "--private",
             )
+
+
+def has_other_first_batch(own: Job, others: Iterable[Job]) -> bool:
+    """Return whether a worker has begun with other samples. One with a smaller batch restarts."""
+    digests = {each.first_batch for each in others if each.batch_size == own.batch_size}
+    return bool(own.first_batch and digests - {0, own.first_batch})
 
 
 def eldest(me: int, since: int, peers: Mapping[int, PeerProgress]) -> int:

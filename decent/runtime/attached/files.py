@@ -28,7 +28,6 @@ from types import ModuleType
 from typing import Any
 
 from decent.files.hidden import Overlay, files_below, reveal
-from decent.runtime.attached import limits
 from decent.runtime.shared.imports import after_import
 from decent.runtime.world import here
 from decent.system import WINDOWS
@@ -280,6 +279,8 @@ class OwnFiles:
     def _before_statement(self, action: int, table: Any, _: Any, schema: Any, *__: Any) -> int:
         """Start again with copies of large databases, if the script is about to write to one."""
         if self._is_on and action in SQL_WRITES and schema == "main" and table != "sqlite_master":
+            from decent.runtime.attached import limits  # the rest of this file needs no torch
+
             why = "the script writes to a large database, so it starts again with a copy of it"
             limits.restart(here(), {"copies_databases": True}, why)
         return 0  # SQLITE_OK

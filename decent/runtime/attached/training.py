@@ -167,8 +167,7 @@ class ScriptTraining:
             self.gossip.wait_for_first_parts()
         others = self.gossip.jobs_at_start(is_late)
         agreement.check_data(world.me, job, others)
-        first_batches = {each.first_batch for each in others.values()} - {0, job.first_batch}
-        self._has_other_batches = bool(job.first_batch and first_batches)
+        self._has_other_batches = agreement.has_other_first_batch(job, others.values())
         if self.gossip.keeps_in_step:
             chooser.hear(self.gossip.peers(wait_s=None), time.perf_counter())
         # The script of a peer may have loaded a later checkpoint.
@@ -191,8 +190,8 @@ class ScriptTraining:
         job = Job(current.source.size)
         if config.work.data != "auto" or config.apart:
             return job
-        data = sum(each.digest_of_data() for each in self._loaders.in_use)
-        return job._replace(data=data, first_batch=current.first_digest if first_step == 0 else 0)
+        first_batch = current.first_digest if first_step == 0 else 0
+        return job._replace(data=current.digest_of_data(), first_batch=first_batch)
 
     # this worker's part
 
