@@ -29,7 +29,6 @@ from typing import Any
 
 from decent.files.hidden import Overlay, files_below, reveal
 from decent.runtime.shared.imports import after_import
-from decent.runtime.world import here
 from decent.system import WINDOWS
 from decent.system.shell import quote
 
@@ -111,6 +110,8 @@ class OwnFiles:
     def __init__(
         self, wait: Callable[[], None], is_main_behind: Callable[[], bool] = lambda: False
     ) -> None:
+        self.on_large_write: Callable[[], None] | None = None
+        """is called before a write to a large database. Without it, those are copied too"""
         self._wait = wait
         self._is_main_behind = is_main_behind
         self._patience_s = PATIENCE_S
@@ -266,7 +267,7 @@ class OwnFiles:
             return call(path, *more, **options)
         own = self._overlay.for_writing(path)
         if not (os.path.exists(own) or self._overlay.is_new(path)) and os.path.exists(path):
-            if os.path.getsize(path) > LARGE_DATABASE and "copies_databases" not in here().limits:
+            if os.path.getsize(path) > LARGE_DATABASE and self.on_large_write is not None:
                 connection = call(path, *more, **options)
                 connection.set_authorizer(self._before_statement)
                 return connection
@@ -277,12 +278,10 @@ class OwnFiles:
         return call(own, *more, **options)
 
     def _before_statement(self, action: int, table: Any, _: Any, schema: Any, *__: Any) -> int:
-        """Start again with copies of large databases, if the script is about to write to one."""
+        """Call `on_large_write` if the script is about to write to a large database."""
         if self._is_on and action in SQL_WRITES and schema == "main" and table != "sqlite_master":
-            from decent.runtime.attached import limits  # the rest of this file needs no torch
-
-            why = "the script writes to a large database, so it starts again with a copy of it"
-            limits.restart(here(), {"copies_databases": True}, why)
+            assert self.on_large_write is not None
+            self.on_large_write()
         return 0  # SQLITE_OK
 
     def _change(self, call: Call, path: Any, *more: Any, **options: Any) -> None:

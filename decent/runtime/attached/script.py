@@ -54,6 +54,7 @@ from decent.worker.parts.speedup import Gain
 
 PERSISTENT = 20
 """steps after which a further optimizer counts as part of the training"""
+WRITES_DATABASE = "the script writes to a large database, so it starts again with a copy of it"
 SAVED_MEANWHILE = (
     "the script of worker {worker} saved {names} only while it caught up, with the model of that "
     "time. If the best model is an earlier one, it is on the machines that trained before"
@@ -84,6 +85,9 @@ class ScriptObserver:
         )
         self.turns = LocalBarriers()
         self.files = OwnFiles(self.turns.wait_until_prepared, self._is_main_behind)
+        if "copies_databases" not in world.limits:
+            copies: PartLimits = {"copies_databases": True}
+            self.files.on_large_write = partial(limits.restart, world, copies, WRITES_DATABASE)
         self.loss: Tensor | None = None
         """of the present step"""
         self.saved_in_evaluations_s = 0.0
