@@ -212,7 +212,9 @@ def _base_name(config: AdapterConfig) -> str:
     """Return the name or the folder of an adapter's base model; empty if it is unknown."""
     path = str(config.settings.get("base_model_name_or_path") or "").replace("\\", "/").rstrip("/")
     cached = re.search(r"models--([^/]+)/snapshots/", path)  # in the cache of huggingface_hub
-    return cached[1].replace("--", "/") if cached else path
+    if cached:
+        return cached[1].replace("--", "/")
+    return str(Path(path).resolve()) if path and Path(path).is_dir() else path
 
 
 def check_same_base(configs: Sequence[AdapterConfig]) -> None:

@@ -60,6 +60,13 @@ def test_another_base_model_is_refused_unless_it_is_called_the_same(here: Path) 
     assert decent("merge", "one", "two", "-o", "both", "--same", "base").exit_code == 0
 
 
+def test_two_paths_of_one_folder_are_the_same_base(here: Path) -> None:
+    Path("base").mkdir()
+    adapter("one", base_model_name_or_path="base")
+    adapter("two", base_model_name_or_path=str(Path("base").resolve()))
+    assert decent("merge", "one", "two", "-o", "both").exit_code == 0
+
+
 def test_unknown_scales_are_refused_unless_they_are_called_the_same(here: Path) -> None:
     for name in ("one", "two"):
         adapter(name)
