@@ -317,7 +317,7 @@ class StepDivision:
             grid = Grid.of_samples(chosen.items, chosen.least, world.n)
         else:
             grid = Grid.of_batches(chosen.items)
-        chooser.divide(grid, time.perf_counter(), 0 if self._gossip.keeps_in_step else world.n)
+        chooser.divide(grid, time.perf_counter(), 0 if self._gossip.weighs_parts else world.n)
         if "most" in world.limits:
             room = max(world.limits["most"], self._card.room(world.limits["most"]))
             chooser.offer = chooser.offer._replace(most=min(room, world.limits["ceiling"]))

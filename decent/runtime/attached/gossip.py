@@ -47,6 +47,7 @@ class AttachedGossip(Gossip):
         self._first_part = part
         self._idle_s = 0.0
         config = world.config
+        self._shares_progress = config.shares_progress
         if config.work.shared == "auto" and not (config.shares_progress or config.apart):
             # Only workers that keep in step can take a mean when the script saves.
             config = structs.replace(config, work=structs.replace(config.work, shared=True))
@@ -82,6 +83,11 @@ class AttachedGossip(Gossip):
         """True if this worker waits for slower peers, and catches up with faster ones."""
         averaging = self._state.settings.method.names["averaging"]
         return self.peer_session is not None and self.world.config.shares_progress_with(averaging)
+
+    @property
+    def weighs_parts(self) -> bool:
+        """True if parts may be unequal. With `pairs`, a spare's model would count as any other."""
+        return self.keeps_in_step and self._shares_progress
 
     @property
     def scales_rates(self) -> bool:

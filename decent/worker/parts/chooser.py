@@ -90,6 +90,7 @@ class PartChooser:
         self._main = main
         self._first_s = first_s
         self._is_late = is_late
+        self._stays_equal = False
         self._stage = PartStage.OBSERVING
         self._divisions = [Division(step, ())]
         self._version = 0  # of those
@@ -108,8 +109,9 @@ class PartChooser:
         return PartStage.CATCHING_UP if is_skipping else self._stage
 
     def divide(self, grid: Grid, now_s: float, among: int = 0) -> None:
-        """Begin with equal parts. Workers that hear no reports say `among` how many."""
+        """Begin with equal parts. They stay equal if it is given `among` how many workers."""
         self._begin(PartStage.DIVIDING, grid, now_s)
+        self._stays_equal = bool(among)
         offers = {k: each.part.offer for k, each in self.positions.peers.items() if each.trains}
         offers[self._me] = self.offer
         self._coarsen_grid(offers)
@@ -288,7 +290,7 @@ class PartChooser:
         positions = self.positions
         share = self.share_at(positions.step)
         positions.update(peers, Part(share, first_s=self._first_s, offer=self.offer), now_s)
-        if self._stage is not PartStage.DIVIDING:
+        if self._stage is not PartStage.DIVIDING or self._stays_equal:
             return
         offers = {self._me: self.offer}
         front = max(positions.step, positions.lead)
