@@ -10,7 +10,7 @@ from decent.worker.peers.membership import Membership
 from decent.worker.wire.messages import Hello
 from tests.stories.checks import check, shorten
 from tests.stories.story import METHODS, Event, Story, draw
-from tests.stories.world import World
+from tests.stories.world import STEP, World
 
 PAIR = Story(0, "gossip", 2, "fast", steps=100, step_s=2.0)
 FOUR = replace(PAIR, workers=4, steps=70)
@@ -75,6 +75,14 @@ def test_the_stories_in_factors_send_factors(kind: str) -> None:
     workers = World(NAMED[f"{kind} in factors"]).play(700).cluster.workers
     for me in 0, 2, 3:  # a worker that has restarted sends signs until its edges have settled
         assert workers[me].context.stats.factored_values > 2 * workers[me].slots.values
+
+
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_a_worker_on_a_flapping_link_makes_its_steps(seed: int) -> None:
+    flaps = tuple(Event("split", (1,), at_s, 17) for at_s in range(5, 160, 20))
+    story = replace(PAIR, seed=seed, divided=True, quick_beats=True, events=flaps)
+    results = [each.result for each in World(story).play(1500).lives if each.result is not None]
+    assert min(float(each.mean()) for each in results) >= 80 * STEP
 
 
 def test_an_old_split_is_found_in_the_last_seconds() -> None:

@@ -343,7 +343,7 @@ class PartChooser:
         age = step - latest.step
         has_newcomer = bool(offers.keys() - compared.keys())
         is_due = age > 0 and (has_newcomer or step >= compared_at + min(RARELY, age // RARELY))
-        if offers == compared or (is_valid and not is_due):
+        if is_valid and (offers == compared or not is_due):
             return
         self._compared = step, offers
         horizon = max(UNPLANNED + step, self.steps_in_pass - step)
