@@ -205,7 +205,8 @@ class Overlay:
         if self.members.is_late and (self._events.is_joining or not self.has_list):
             return Role.JOINING
         part = self._progress.training.part
-        if part is None or part.share:
+        is_behind = self._context.staleness.is_behind  # nobody begins an exchange with a spare
+        if part is None or part.share or is_behind:
             self._idle_since_s = math.inf
             return Role.TRAINING
         if part.stage is PartStage.DIVIDING:  # and not, say, on its way to a checkpoint's step
