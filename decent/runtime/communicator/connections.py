@@ -21,7 +21,7 @@ from decent.errors import ConfigError
 from decent.files.worker_log import say
 from decent.runtime.communicator.search import Route, RouteSearch
 from decent.runtime.shared.communicator_process import CommunicatorSpec
-from decent.runtime.shared.endpoints import REMOVED, Endpoint, Endpoints
+from decent.runtime.shared.endpoints import NOT_STARTED, REMOVED, Endpoint, Endpoints
 from decent.system.resources import is_running
 from decent.transport.tunnels import Tunnels
 from decent.transport.zeromq import LOOPBACK, ReceivedMessage, ZeroMQ
@@ -52,13 +52,13 @@ WAIT = Route("")
 
 
 class ConnectionEvent(NamedTuple):
-    """A `peer` was connected or found, is gone, or is silent for a harmless reason.
+    """A `peer` was connected or found, is gone or has started, or is silent for a harmless reason.
 
     `why` says why it is gone. `silence_s` is the time that does not count towards its timeout.
     """
 
     peer: int
-    what: Literal["connected", "gone", "excused", "found"]
+    what: Literal["connected", "gone", "started", "excused", "found"]
     why: str = ""
     silence_s: float = 0.0
 
@@ -66,6 +66,8 @@ class ConnectionEvent(NamedTuple):
         """Pass this connection event to the membership protocol of `worker`."""
         if self.what == "connected":  # a peer that counts as dead gets no other message
             worker.membership.greet(worker.peers[self.peer])
+        elif self.what == "started":  # after a resume, its greeting has the epoch that it had
+            worker.peers[self.peer].gone = False
         elif self.what == "found":
             assert worker.overlay is not None
             worker.overlay.introduce(self.peer)
@@ -105,6 +107,7 @@ class Connections:
         self._checked_s = 0.0
         self._eager_until_s = 0.0
         self._findings: list[ConnectionEvent] = []
+        self._not_started = set[int]()  # the peers that were given up for that
 
     def close(self) -> None:
         for tunnels in self._tunnels.values():
@@ -190,8 +193,13 @@ class Connections:
         if not (is_awaited or is_remote):
             return False
         endpoint = self._read_endpoint(peer.id)
+        if peer.id in self._not_started and endpoint.address and not endpoint.gone:
+            self._not_started.remove(peer.id)
+            self._findings.append(ConnectionEvent(peer.id, "started"))
         if not (endpoint.gone and (is_awaited or endpoint.removed)):
             return False
+        if endpoint.gone == NOT_STARTED:
+            self._not_started.add(peer.id)
         if not peer.gone or (endpoint.removed and peer.id not in worker.peers.removed):
             self._findings.append(ConnectionEvent(peer.id, "gone", endpoint.gone))
         return True
