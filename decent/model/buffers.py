@@ -73,17 +73,22 @@ def running_mean_of(variance: str, names: Collection[str]) -> str | None:
     return stem + MEAN
 
 
-def tensors_by_kind(model: nn.Module) -> dict[str, Tensors]:
-    """Group the buffers and frozen parameters of `model` by kind, such as norm statistics."""
+def saved_buffers(model: nn.Module) -> Tensors:
+    """Return the buffers that belong to the `state_dict` of `model`."""
     not_saved = {
         id(module._buffers.get(name))
         for module in model.modules()
         for name in module._non_persistent_buffers_set
     }
+    return {name: each for name, each in model.named_buffers() if id(each) not in not_saved}
+
+
+def tensors_by_kind(model: nn.Module) -> dict[str, Tensors]:
+    """Group the buffers and frozen parameters of `model` by kind, such as norm statistics."""
     parameters = dict(model.named_parameters())
     buffers = dict(model.named_buffers())
     frozen = {name: each for name, each in parameters.items() if not each.requires_grad}
-    saved = {name: buffer for name, buffer in buffers.items() if id(buffer) not in not_saved}
+    saved = saved_buffers(model)
     spectral = {name for norm in spectral_norms({*saved, *parameters}) for name in (norm.u, norm.v)}
     statistics = set[str]()
     for name in saved:

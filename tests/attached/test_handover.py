@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer, lr_scheduler
 from torch.utils.data import DataLoader, Dataset
 
-from decent.runtime.attached.catching_up import repeats
+from decent.runtime.attached.catching_up import handover, repeats
 from decent.runtime.attached.catching_up.handover import NamedStates, State, decode, encode
 from decent.runtime.attached.catching_up.repeats import RepeatedSteps
 
@@ -90,6 +90,30 @@ def test_a_newcomer_goes_on_with_the_rates_and_statistics_of_its_peer(kind: str)
     newcomer.states.load(received, with_schedules=True)
     torch.testing.assert_close(newcomer.model[1].state_dict(), peer.model[1].state_dict())
     assert [newcomer.step(1.0) for _ in range(15)] == [peer.step(1.0) for _ in range(15)]
+
+
+def test_a_newcomer_gets_every_saved_buffer_that_fits() -> None:
+    peer = Script("lambda")
+    newcomer = Script("lambda")
+    for each, value in (peer, 5), (newcomer, 0):
+        each.model.register_buffer("mask", torch.full((handover.ROOM,), value))
+        each.model.register_buffer("centre", torch.full((3,), float(value)))
+        each.model.register_buffer("cache", torch.full((3,), value), persistent=False)
+    received = State.decode(State(statistics=peer.states.statistics).encode())
+    assert received is not None
+    newcomer.states.load(received, with_schedules=False)
+    got = {name: int(each[0]) for name, each in newcomer.model.named_buffers(recurse=False)}
+    assert got == {"mask": 0, "centre": 5, "cache": 0}
+
+
+def test_outputs_of_training_steps_stay_within_the_room(
+    repeated: RepeatedSteps, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(repeats, "ROOM", 100)
+    model = Counted()
+    for rows in 20, 20, 30, 30:
+        model(torch.ones(rows, 2))
+    assert model.calls == 3  # the first output is always kept
 
 
 class Counted(nn.Sequential):

@@ -1,7 +1,7 @@
 """The states that a worker needs besides the model's parameters, if it has missed steps.
 
-They are the learning rates, the schedulers, the statistics of batch norm, and what a framework
-names, such as its early stopping. They travel as MessagePack with safetensors, never as a pickle.
+They are the learning rates, the schedulers, the model's buffers, and what a framework names, such
+as its early stopping. They travel as MessagePack with safetensors, never as a pickle.
 """
 
 from __future__ import annotations
@@ -10,7 +10,9 @@ import zlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from itertools import accumulate
 from typing import Any
+from weakref import ref
 
 import msgspec
 import numpy as np
@@ -21,11 +23,16 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from decent.learning.optimizer import parameter_groups
+from decent.model.buffers import saved_buffers
+from decent.model.memory import has_storage
 from decent.runtime.training_process.checkpointer import Stateful
 from decent.runtime.training_process.schedulers import find_schedulers, set_rate
+from decent.worker import memos
 
 MOST_BYTES = 1 << 26
 """of a state, once it is decompressed"""
+ROOM = memos.ROOM * 3 // 4
+"""bytes for the buffers in a state"""
 TENSOR, TUPLE, UNKNOWN = 1, 2, 3
 """extension types of MessagePack"""
 OWN = object()
@@ -43,7 +50,7 @@ class State(msgspec.Struct, array_like=True):
     rates: list[float] = []
     schedulers: dict[str, Any] = {}
     named: dict[str, Any] = {}
-    statistics: list[Any] = []
+    statistics: list[tuple[str, Any]] = []
 
     def encode(self) -> bytes:
         return zlib.compress(encode([*msgspec.structs.astuple(self)], is_strict=False), 1)
@@ -68,8 +75,7 @@ class NamedStates:
     ) -> None:
         self._optimizers = optimizers
         self._named = named
-        layers = (each for module in modules for each in module.modules())
-        self._norms = [each for each in layers if getattr(each, "running_mean", None) is not None]
+        self._modules = [*map(ref, modules)]  # the script may delete its model
         places = {id(group): place for place, group in enumerate(parameter_groups(optimizers))}
         found = [
             (f"{type(each).__name__} {places[id(each.optimizer.param_groups[0])]}", each)
@@ -79,9 +85,20 @@ class NamedStates:
         self._schedulers = {name: each for name, each in found if counts[name] == 1}
 
     @property
-    def statistics(self) -> list[Tensor]:
-        """The running means and variances of the norm layers."""
-        return [each for layer in self._norms for each in layer.buffers(recurse=False)]
+    def statistics(self) -> list[tuple[str, Tensor]]:
+        """The names and values of the smallest buffers, such as running means and codebooks."""
+        buffers = sorted(self._buffers().items(), key=lambda each: each[1].nbytes)
+        totals = accumulate(each.nbytes for _, each in buffers)
+        return [each for each, total in zip(buffers, totals, strict=True) if total <= ROOM]
+
+    def _buffers(self) -> dict[str, Tensor]:
+        return {
+            f"{number}.{name}": each
+            for number, reference in enumerate(self._modules)
+            if (module := reference()) is not None
+            for name, each in saved_buffers(module).items()
+            if has_storage(each) and not each.is_complex()
+        }
 
     def read(self, step: int) -> State:
         """Return the state without the `statistics`, which is cheap enough for every step."""
@@ -91,10 +108,11 @@ class NamedStates:
     def load(self, state: State, with_schedules: bool) -> None:
         """Set the states. The schedules only fit if the script is at the step of `state`."""
         _load_states(self._named, state.named)
+        own = self._buffers()
         with torch.no_grad():
-            for own, values in zip(self.statistics, state.statistics, strict=False):
-                if isinstance(values, Tensor) and values.shape == own.shape:
-                    own.copy_(values)
+            for name, values in state.statistics:
+                if isinstance(values, Tensor) and name in own and values.shape == own[name].shape:
+                    own[name].copy_(values)
         if with_schedules:
             _load_states(self._schedulers, state.schedulers)
             for group, rate in zip(parameter_groups(self._optimizers), state.rates, strict=False):

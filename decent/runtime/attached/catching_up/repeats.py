@@ -24,7 +24,7 @@ from decent.runtime.attached.loaders import WITHOUT_PROCESSES
 from decent.runtime.attached.random_numbers import random_digests
 
 ROOM = 1 << 29
-"""bytes for the batches and outputs of tests"""
+"""bytes for the batches and outputs that are kept"""
 PLAIN = str, int, float, type(None)
 
 
@@ -171,11 +171,11 @@ class RepeatedSteps:
 
     def _remember(self, known: _Module, key: Hashable, output: Any, trains: bool) -> None:
         leaves, structure = tree_flatten(output)
-        if not trains:
-            tensors = [each for each in leaves if isinstance(each, Tensor)]
-            self._bytes += sum(each.nbytes for each in tensors)
-            if self._bytes > ROOM or not _are_plain(leaves):
-                return
+        size = sum(each.nbytes for each in leaves if isinstance(each, Tensor))
+        is_first = trains and not known.outputs  # which most scripts need for all their steps
+        if not is_first and (self._bytes + size > ROOM or not (trains or _are_plain(leaves))):
+            return
+        self._bytes += size
         copies = [
             each.detach().clone().requires_grad_(each.requires_grad)
             if isinstance(each, Tensor)
