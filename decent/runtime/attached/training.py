@@ -59,6 +59,10 @@ DIGEST_EVERY = 16
 """steps between two looks at the data of a script without a loader"""
 ROUND_STEPS = 50
 """A script that counts its steps is likely to save after a multiple of so many."""
+NO_MODEL = (
+    "it has come after the last step and did not get the model, so its script may not save one. "
+    "The model is on the machines that trained"
+)
 SAVED_BEFORE = (
     "the script has saved a worker's own model, because the workers did not meet at that step. "
     "The merged model is in the run folder"
@@ -103,6 +107,7 @@ class ScriptTraining:
         self._norm: GradientNorm | None = None  # once the script clips
         self._own_rule = OwnRule(optimizers, isinstance(optimizers[0], ScriptOptimizer))
         self._data_digest = 0  # of a recent step without a loader
+        self._has_trained = False  # in any step
         self._only_counts = False  # the present step
         self._own_batches = 1.0  # the share of the present step's batches
         self._slice = WHOLE  # of those
@@ -375,6 +380,7 @@ class ScriptTraining:
         self._catch_up.record()
         self._numbers.notice_use(self.step)
         if has_trained:
+            self._has_trained = True
             self._record_step()
             if self._norm is not None and share < 1:
                 self._norm.on_step()
@@ -620,6 +626,15 @@ class ScriptTraining:
         """Load the workers' averaged parameters before the script evaluates or saves the model."""
         self.is_saved |= saves
         self._meet(saves, is_likely)
+        meetings = self._meetings
+        if saves and self._is_too_late_for_model and meetings and meetings.has_missed_mean:
+            limits.fail(self._world, NO_MODEL)
+
+    @property
+    def _is_too_late_for_model(self) -> bool:
+        """True if this worker has come after the last step, and so has downloaded nothing."""
+        is_over = self.is_merged or self.is_catching_up or self._has_trained
+        return self._world.rejoins and not is_over and self._positions.have_all_ended
 
     def _while_meeting(self) -> list[int]:
         """Keep the speed-up up to date, and return the peers that have yet to reach this step."""
