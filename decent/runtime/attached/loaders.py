@@ -688,7 +688,8 @@ class LoaderPass:
     def _note_order(self, first_batch: int) -> None:
         sampler = getattr(self._sampler, "sampler", self._sampler)
         is_new = first_batch not in self._loaders.first_batches
-        self.source.is_shuffled = isinstance(sampler, SHUFFLING) and is_new
+        shuffles = isinstance(sampler, SHUFFLING) and getattr(sampler, "shuffle", True)
+        self.source.is_shuffled = shuffles and is_new
         self._loaders.first_batches.add(first_batch)
 
     def _rank_for_reordering(self) -> tuple[int, int] | None:
