@@ -174,8 +174,8 @@ class WorkTable(Strict, frozen=True):
     missing_s: Positive = 600.0
     """Seconds for which sites with private data wait for a missing one, before the run fails."""
     batches: Literal["auto", "whole", "parts"] = "auto"
-    """Whether the workers of an unchanged script divide each batch where that is right ("auto"),
-    take "whole" batches, or take "parts" and leave the script's sums over a pass as they are."""
+    """How an unchanged script's batches are divided. "auto" divides them unless that would change
+    the result. "whole" never does. "parts" is like "auto", but ignores the script's sums."""
     until: datetime | None = None
     """Deadline for training, such as 2027-01-31T07:00:00."""
     loss: Literal["auto", "mean", "sum"] = "auto"

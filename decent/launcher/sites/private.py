@@ -35,6 +35,7 @@ def split_arguments(script: Script, config: Config, sends: bool) -> tuple[Script
     words = script.arguments
     if not sends:
         return script, len(words) if is_private(config) else 0
+    # Arguments after "--" stay here, even with --send-arguments.
     end = words.index("--") if "--" in words else len(words)
     return replace(script, arguments=words[:end] + words[end + 1 :]), len(words[end + 1 :])
 

@@ -19,7 +19,7 @@ STEADY = 16
 
 
 class Kind(Enum):
-    """What a variable adds up."""
+    """Whether a variable is a sum over samples. UNKNOWN is still watched; UNCLEAR is given up."""
 
     UNKNOWN = auto()
     SAMPLES = auto()
