@@ -31,9 +31,9 @@ from decent import launcher, observe, simulation
 from decent.config import Config, overrides
 from decent.config.objects import with_names
 from decent.errors import ConfigError, DecentError, describe_exception
-from decent.files import digests
+from decent.files import copies, digests
 from decent.files.machines import read_machines
-from decent.files.outputs import OutputFolder, check_folder, new_folder
+from decent.files.outputs import OutputFolder, check_folder, check_run_folder, new_folder
 from decent.files.records import MethodNames, Outcome, Status, Summary
 from decent.files.run_folder import RunFolder
 from decent.files.writing import warn_on_os_error, write_stored
@@ -427,6 +427,9 @@ def open_run_folder(plan: Plan) -> Iterator[tuple[OutputFolder, OnStatus]]:
     else:
         folders = new_folder(plan.out, plan.name)
     with folders as folder:
+        if plan.is_real:
+            check_run_folder(folder.path)
+            copies.restore_logs(folder.path)
         if not plan.resumes:
             configs.write_config(plan.config, folder.path)
         file = RunFolder(folder.path).status

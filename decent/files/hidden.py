@@ -67,6 +67,7 @@ class Overlay:
         self._settings = os.path.join(os.path.expanduser("~"), ".")  # such as ~/.config
         caches = [value for name, value in os.environ.items() if CACHE_VARIABLE.search(name)]
         exempt = [*SYSTEM, *caches, *map(str, (run, run.resolve(), root, root.resolve()))]
+        exempt.append(str(RunFolder(run).live))
         self._exempt = {os.path.abspath(each) for each in exempt if each}
         self._temporary: set[str] = set()
         self._removed: set[str] = set()

@@ -62,13 +62,19 @@ class Journal:
             path.parent.mkdir(parents=True, exist_ok=True)
             digests.digest_path(path).unlink(missing_ok=True)
             self._open()
+        if self._fd != CLOSED:
             self._before = _rotation_offset(os.read(self._fd, 200))
             self._truncate(min(max(0, keep - self._before), self._size))
 
     def _open(self) -> None:
         flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | NO_LINKS | BINARY
-        self._fd = os.open(self._path, flags, 0o666)
-        self._size = os.fstat(self._fd).st_size
+        try:
+            self._fd = os.open(self._path, flags, 0o666)
+            self._size = os.fstat(self._fd).st_size
+        except OSError as error:
+            self._fd = CLOSED
+            if not is_disk_full(error):
+                raise
         self._numbered = False
 
     def length(self) -> int:

@@ -62,6 +62,20 @@ def explaining_write_errors(path: Path, option: str = "-o") -> Iterator[None]:
         raise ConfigError(message, remedy=f"choose another place with {option}") from None
 
 
+def check_run_folder(path: Path) -> None:
+    """Raise ConfigError unless the existing folder `path` has room, and can hold a log."""
+    with explaining_write_errors(path), TemporaryDirectory(dir=path) as scratch:
+        probe = Path(scratch, "log")
+        probe.write_bytes(b"one")
+        with suppress(OSError), probe.open("a+b", buffering=0) as log:
+            log.truncate(1)
+            log.write(b"k")
+            if probe.read_bytes() == b"ok":
+                return
+    remedy = "choose a disk, or mount the bucket with a cache (rclone: --vfs-cache-mode full)"
+    raise ConfigError(f"-o {path}: files there cannot be extended and read at once", remedy=remedy)
+
+
 def _try_creating_file(folder: Path, prefix: str) -> None:
     """Create and remove a file with this `prefix` in `folder`, or in the nearest that exists."""
     if "\0" in f"{folder}{prefix}":

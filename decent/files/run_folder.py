@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import zlib
 from pathlib import Path
 
 MERGED = "merged.safetensors"
@@ -16,11 +18,20 @@ ADAPTER_CONFIG = "adapter_config.json"
 DIFFUSERS_ADAPTER = "pytorch_lora_weights.safetensors"
 
 
-class RunFolder:
-    """The files of the run in the folder `path`. Any of them may be missing."""
+def live_variable(run: Path) -> str:
+    """Return the name of the environment variable that has the live folder of a run."""
+    return f"DECENT_LIVE_{zlib.crc32(os.fsencode(os.path.abspath(run))):08X}"
 
-    def __init__(self, path: Path) -> None:
+
+class RunFolder:
+    """The files of the run in the folder `path`. Any of them may be missing.
+
+    The run's own processes have some in a `live` folder; all others read the copies in `path`.
+    """
+
+    def __init__(self, path: Path, live: Path | None = None) -> None:
         self.path = path
+        self.live = live = live or Path(os.environ.get(live_variable(path), path))
         self.config = path / "config.toml"
         """the complete configuration, enough to run it again; secret arguments are masked"""
         self.identity = path / "run.json"
@@ -41,7 +52,7 @@ class RunFolder:
         """the checkpoint of an ideal simulation"""
         self.proxy = path / "via.json"
         """the address of the proxy between the workers, if there is one"""
-        self.relays = path / "relays.json"
+        self.relays = live / "relays.json"
         """where the relays are, and their secret; only if the run has several machines"""
         self.invitation = path / "invitation.txt"
         """the code with which other machines join; keep it secret"""
@@ -51,7 +62,7 @@ class RunFolder:
         """what lets this machine return to an invited run after a removal; keep it secret"""
         self.offer = path / "offer.json"
         """the source files, libraries and paths of data of an invited run"""
-        self.machines = path / "machines.json"
+        self.machines = live / "machines.json"
         """who takes part, or has; only if the run has several machines"""
         self.newcomers = path / "newcomers"
         """a file for each machine that asks to join; `decent invite` writes the answer into it"""
@@ -74,7 +85,7 @@ class RunFolder:
 
     def worker(self, me: int) -> WorkerFolder:
         """Return the folder of a worker, which need not exist."""
-        return WorkerFolder(self.workers / str(me), me)
+        return WorkerFolder(self.workers / str(me), me, self.live / "workers" / str(me))
 
     def ran_elsewhere(self, me: int) -> bool:
         """Return whether worker `me` ran on another machine, so that its logs are not here."""
@@ -85,20 +96,29 @@ class RunFolder:
 
     def existing_workers(self) -> list[WorkerFolder]:
         """Return the folders of workers that exist, in the order of their numbers."""
-        numbers = [int(path.name) for path in self.workers.glob("*") if path.name.isdecimal()]
+        paths = [*self.workers.glob("*"), *self.live.glob("workers/*")]
+        numbers = {int(path.name) for path in paths if path.name.isdecimal()}
         return [self.worker(me) for me in sorted(numbers)]
+
+    def live_files(self) -> list[Path]:
+        """Return the files that belong into the live folder."""
+        paths = [self.relays, self.machines]
+        for worker in self.existing_workers():
+            paths += [*worker.published, worker.prepared, worker.barrier]
+        return paths
 
 
 class WorkerFolder:
     """The files of worker `me` in the folder `path`. Any of them may be missing."""
 
-    def __init__(self, path: Path, me: int) -> None:
+    def __init__(self, path: Path, me: int, live: Path | None = None) -> None:
         self.path = path
+        self.live = live = live or path
         self.me = me
         self.model = path / "model.safetensors"
         """its own model before the merge. With continuous means, one above 64 MiB is saved only if
         there was no merge"""
-        self.result = path / "result.json"
+        self.result = live / "result.json"
         """its part of the summary"""
         self.log = path / "log.txt"
         """its output"""
@@ -112,33 +132,35 @@ class WorkerFolder:
         """what each event changed, for the audit"""
         self.tape = path / "tape.jsonl"
         """what `decent dev replay` needs"""
+        self.saved_logs = path / "saved_logs"
+        """copies of the log and the journals at the last checkpoint, until the worker is done"""
         self.leave = path / "leave"
         """exists if this worker was asked to leave the run"""
         self.finish = path / "finish"
         """exists if it was asked to end the training of all workers"""
         self.checkpoints = path / "checkpoints"
         """with `--checkpoint-every`, and between machines until the merge"""
-        self.checkpoint_list = path / "checkpoints.json"
+        self.checkpoint_list = live / "checkpoints.json"
         """a list of them, for other machines"""
-        self.endpoint = path / "endpoint.json"
+        self.endpoint = live / "endpoint.json"
         """its address and public key"""
-        self.first_model = path / "initial.json"
+        self.first_model = live / "initial.json"
         """the shape of its model at the start"""
-        self.site = path / "site.json"
+        self.site = live / "site.json"
         """with `--private`: digests of its labels and tokens"""
         self.names = path / "names.json"
         """with `--private`: the label for each digest, which stays on this machine"""
-        self.ready = path / "ready.json"
+        self.ready = live / "ready.json"
         """whether it has begun to train; only if the run has several machines"""
-        self.terms = path / "terms.json"
+        self.terms = live / "terms.json"
         """the settings that have to be equal on all machines; only at a machine's first worker"""
-        self.schedulers = path / "schedulers.json"
+        self.schedulers = live / "schedulers.json"
         """how far its learning-rate schedulers are"""
-        self.alive = path / "alive.txt"
+        self.alive = live / "alive.txt"
         """changes while the worker is alive between two trainings; only on several machines"""
-        self.prepared = path / "prepared.json"
+        self.prepared = live / "prepared.json"
         """which calls of `decent.first` have ended"""
-        self.barrier = path / "barrier.json"
+        self.barrier = live / "barrier.json"
         """how far the main process of an unchanged script is"""
         self.hidden = path / "hidden"
         """the files of a script that must not replace those of the machine's first worker"""

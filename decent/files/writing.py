@@ -22,6 +22,7 @@ from decent.system.locks import PathLock
 
 TEMPORARY = re.compile(r"\..+\.[0-9a-f]{8}", re.DOTALL)
 """the names of files while they are being written"""
+DISK_FULL = "the disk is full, so logs and checkpoints will be missing until there is room"
 
 
 def write_atomic(path: Path, data: bytes) -> None:
@@ -80,15 +81,16 @@ _reported: set[tuple[str, int | None]] = set()
 def warn_on_os_error(action: str) -> Iterator[None]:
     """Continue after an OSError in a block that training does not need, or that is repeated.
 
-    Each cause is printed once, as "cannot `action`". A full disk is not, because all writes fail
-    then, and those of logs and models report it.
+    Each cause is printed once, as "cannot `action`". A full disk is printed once for all actions.
     """
     try:
         yield
     except OSError as error:
-        if not is_disk_full(error) and (action, error.errno) not in _reported:
-            _reported.add((action, error.errno))
-            print(f"decent: warning: cannot {action}: {error}", file=sys.stderr, flush=True)
+        cause = ("" if is_disk_full(error) else action, error.errno)
+        if cause not in _reported:
+            _reported.add(cause)
+            text = DISK_FULL if is_disk_full(error) else f"cannot {action}: {error}"
+            print(f"decent: warning: {text}", file=sys.stderr, flush=True)
 
 
 def remove_incomplete_files(folder: Path) -> None:

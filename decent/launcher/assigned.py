@@ -16,6 +16,7 @@ import msgspec
 
 from decent.config import Config, RuntimeTable
 from decent.errors import ConfigError
+from decent.files.copies import live_folder
 from decent.files.records import Outcome
 from decent.files.run_folder import RunFolder
 from decent.files.writing import folder_lock
@@ -86,7 +87,7 @@ class AssignedWorkers:
                 )
         config = self._with_reachable_host(config, topology)
         out.mkdir(parents=True, exist_ok=True)
-        with folder_lock(out), ExitStack() as stack:
+        with folder_lock(out), live_folder(out), ExitStack() as stack:
             workers = self.workers
             if not workers or (self.are_former and self._are_taken(config, out, stack)):
                 wanted = (

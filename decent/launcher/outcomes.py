@@ -35,9 +35,7 @@ def outcome_of_all_machines(
     own = {result["id"]: result for result in outcome["results"]}
     mirror.stop()
     results = _published_results(out, outcome["merged_among"])
-    for me in own.keys() & results.keys():
-        _add_late_findings(results[me], own[me])
-    ordered = [result for _, result in sorted((own | results).items())]
+    ordered = [result for _, result in sorted((results | own).items())]
     merged = combine_results(ordered, out)["merged_among"]
 
     machines = [_with_final_state(each, merged) for each in mirror.machines]
@@ -51,6 +49,9 @@ def outcome_of_all_machines(
         for each in gone
         if not _has_reported_leaving(each, ordered)
     ]
+    for result in ordered:  # the disk of another machine does not fail this one
+        if result["id"] not in own and (paths := result.pop("unwritten", None)):
+            notices.append(f"worker {result['id']} could not write {', '.join(paths)}")
 
     faults = [*outcome["faults"]]
     if 0 < len(outcome["merged_among"]) < least:
@@ -66,14 +67,6 @@ def outcome_of_all_machines(
         "notices": notices,
         "machines": [msgspec.to_builtins(each.as_machine()) for each in machines],
     }
-
-
-def _add_late_findings(published: WorkerResult, own: WorkerResult) -> None:
-    """Add what a worker has reported when its script ended, which was after it had published."""
-    if "sooner" in own:
-        published["sooner"] = own["sooner"]
-    if "changed_after_merge" in own:
-        published["changed_after_merge"] = own["changed_after_merge"]
 
 
 def complete_results(own: Sequence[WorkerResult], out: Path) -> list[int]:

@@ -105,3 +105,4 @@ def set_aside(out: Path, worker: int) -> None:
     if files.worker(worker).path.is_dir():
         files.earlier.mkdir(exist_ok=True)
         replace(files.worker(worker).path, files.earlier / f"{worker}-{int(time.time())}")
+    shutil.rmtree(files.worker(worker).live, ignore_errors=True)

@@ -20,6 +20,7 @@ import msgspec
 from decent.config import Config
 from decent.errors import DataDiffer
 from decent.files import digests, hidden, script_logs
+from decent.files.copies import live_folder
 from decent.files.records import Fault, Outcome, Status, WorkerResult
 from decent.files.run_folder import MERGED, RunFolder
 from decent.files.writing import folder_lock, remove_incomplete_files, write_stored
@@ -126,7 +127,7 @@ def launch(
     config = run.with_chunk_size(config)
     interrupted = False
     origin_s = time.perf_counter()
-    with folder_lock(out), stop_signals_as_interrupts() as signals:
+    with folder_lock(out), live_folder(out), stop_signals_as_interrupts() as signals:
         secret = secret_of_site(config, out)
         origin_s -= run.prepare_folder(out, config, workers)
         supervisor = Supervisor(config, out, run, origin_s, here, secret)
@@ -583,6 +584,7 @@ class Supervisor:
                     fault["what"] += f". {files}"
         for process in done:
             shutil.rmtree(process.folder.hidden, ignore_errors=True)
+            shutil.rmtree(process.folder.saved_logs, ignore_errors=True)
 
     def outcome(self) -> Outcome:
         """Return the outcome of the run: the workers' results, faults and restarts."""

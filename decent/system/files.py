@@ -65,6 +65,12 @@ def flush_to_disk(path: Path) -> None:
         os.close(descriptor)
 
 
+def folder_in_memory() -> str | None:
+    """Return the system's folder for files in memory, if it has one with some room."""
+    is_there = os.access("/dev/shm", os.W_OK)
+    return "/dev/shm" if is_there and shutil.disk_usage("/dev/shm").free > 1 << 24 else None
+
+
 def others_can_read(mode: int) -> bool:
     """Return whether a file with this mode is open to other users. Windows has no such modes: a
     file is as private as its folder."""

@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from decent.launcher.rendezvous import RendezvousAddress
 from launcher.homes import CannotMakeHomes, Homes
 from launcher.jobs import Job, alive
+from launcher.two_machines import Machine
 
 
 @pytest.fixture
@@ -30,3 +32,12 @@ def three() -> Iterator[Homes]:
         pytest.skip(f"no network namespaces with routers: {error}")
     yield made
     made.remove()
+
+
+@pytest.fixture
+def pair(tmp_path: Path, place: RendezvousAddress) -> Iterator[list[Machine]]:
+    """Two machines, which have yet to be started."""
+    machines = [Machine(tmp_path / name, me, place) for me, name in enumerate("ab")]
+    yield machines
+    for machine in machines:
+        machine.kill()

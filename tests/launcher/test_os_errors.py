@@ -91,7 +91,9 @@ def test_work_continues_and_the_cause_is_named_once(
         fail = Mock(side_effect=OSError(number, os.strerror(number)))
         work(tmp_path, fail)
         fail.assert_called()
-    assert capsys.readouterr().err.count(os.strerror(number)) == (0 if number in FULL else 1)
+    said = capsys.readouterr().err
+    assert said.count(writing.DISK_FULL) == (number in FULL)
+    assert said.count(os.strerror(number)) == (number not in FULL)
 
 
 @each_error

@@ -76,7 +76,7 @@ def test_workers_that_train_take_turns(tmp_path: Path) -> None:
 
 
 def is_turn_free(folder: Path) -> bool:
-    with closing(PathLock(RunFolder(folder).workers / preparing.TURN)) as lock:
+    with closing(PathLock(RunFolder(folder).live / preparing.TURN)) as lock:
         return lock.acquire(wait=False)
 
 

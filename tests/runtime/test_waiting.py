@@ -42,7 +42,7 @@ def prepare(world: World) -> None:
 
 def take_turn(world: World) -> None:
     world.add_gossip()
-    path = RunFolder(world.folder).workers / preparing.TURN
+    path = RunFolder(world.folder).live / preparing.TURN
     path.touch()
     with closing(PathLock(path)) as lock:
         lock.acquire(wait=True)

@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from decent.files import copies
 from decent.files.writing import write_json
 from decent.runtime.shared.endpoints import Endpoints
 from decent.transport.shared import (
@@ -152,7 +153,10 @@ def test_live_parameters_are_read_in_place() -> None:
 
 
 def test_nothing_is_left_of_a_process_that_was_killed() -> None:
-    before = sorted(os.listdir("/dev/shm"))
+    def in_memory() -> set[str]:  # other tests' runs have live folders there
+        return {name for name in os.listdir("/dev/shm") if not name.startswith(copies.PREFIX)}
+
+    before = in_memory()
     script = (
         "import msgspec, time, numpy; from decent.transport.shared import Arena;"
         "a = Arena(1 << 20, 4); a.put(0, numpy.zeros(100, 'u1'));"
@@ -166,7 +170,7 @@ def test_nothing_is_left_of_a_process_that_was_killed() -> None:
     process.wait()
     with pytest.raises(OSError, match="No such"):
         PeerArena(place)
-    assert sorted(os.listdir("/dev/shm")) == before
+    assert in_memory() == before
 
 
 def pair(values: ValuesLocation | None = None) -> tuple[SharedPayloads, SharedPayloads]:

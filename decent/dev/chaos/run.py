@@ -24,6 +24,7 @@ from decent.dev.chaos.injector import FaultInjector
 from decent.dev.chaos.verdict import LossLimit, judge_run
 from decent.dev.chaos.watchdog import RunStalled, Watchdog, describe_unfinished
 from decent.errors import ConfigError
+from decent.files.copies import live_folder
 from decent.files.records import Outcome, Status
 from decent.files.writing import write_stored
 from decent.launcher import check_not_simulated, launch
@@ -123,7 +124,7 @@ def run_chaos(
     hang = ""
     start_s = time.perf_counter()
 
-    with FaultInjector(faults_for_run(config, settings), config, out) as injector:
+    with live_folder(out), FaultInjector(faults_for_run(config, settings), config, out) as injector:
 
         def watch(statuses: list[Status]) -> None:
             latest[:] = statuses

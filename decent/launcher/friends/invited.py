@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from decent.config import Config
+from decent.files.copies import live_folder
 from decent.files.machines import MembershipRecord, read_machines
 from decent.files.records import Outcome
 from decent.files.run_folder import RunFolder
@@ -94,6 +95,7 @@ class Participant:
         with folder_lock(out), ExitStack() as stack:
             if self.earlier is not None:
                 folders.copy_checkpoints(self.earlier, out)
+            stack.enter_context(live_folder(out))
             own = driver.own_machine(config, out)
             if self.invites:
                 own.member.workers = [*range(self.offer.workers)]

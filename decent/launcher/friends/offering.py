@@ -141,4 +141,5 @@ def _read_opened_paths(files: RunFolder) -> list[str]:
     for line in lines:
         with suppress(ValueError):
             paths.append(str(json.loads(line)))
-    return [each for each in paths if not Path(each).is_relative_to(files.path.absolute())]
+    own = files.path.absolute(), files.live.absolute()
+    return [each for each in paths if not any(map(Path(each).is_relative_to, own))]

@@ -22,6 +22,7 @@ from typing import Any
 
 from decent.files.run_folder import RunFolder
 from decent.files.worker_log import say
+from decent.files.writing import write_json
 from decent.runtime.attached import limits
 from decent.runtime.shared.endpoints import SLOW_START, Endpoint, Endpoints
 from decent.runtime.shared.imports import after_import
@@ -160,7 +161,7 @@ class LocalBarriers:
         first = first_local_worker()
         path = RunFolder(world.folder).worker(first).barrier
         if is_main():
-            path.write_text(json.dumps(self._calls), "utf-8")
+            write_json(path, self._calls)
             return
         with Reminder(world.me, world.report) as reminder:
             while not preparing.has_worker_ended(first):

@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from decent.errors import RuntimeFault
+from decent.files import copies
 from decent.files.journal import Journal
 from decent.files.run_folder import RunFolder
 from decent.runtime.shared.checkpoint_files import ALL_BYTES, BackgroundWriter, Checkpoints, write
@@ -28,7 +29,7 @@ class CommunicatorFiles:
 
     def __init__(self, spec: CommunicatorSpec, shared: SharedState) -> None:
         run = Path(spec.folder)
-        files = RunFolder(run).worker(spec.me)
+        self._own = files = RunFolder(run).worker(spec.me)
         self._checkpoints = Checkpoints(run, spec.me, spec.topology.n)
         self._rejoins = spec.rejoins
         self.found: Tree | None = None
@@ -68,7 +69,11 @@ class CommunicatorFiles:
         """Write the communicator's part of a checkpoint in a thread."""
         tree["files"] = {"trace": self.trace.length(), "books": self.books.length()}
         path = self._checkpoints.path(CheckpointSpan(tree["since"], tree["cut"]), "gossip")
-        self._writer.put(partial(write, path, tree))
+        self._writer.put(partial(self._write, path, tree))
+
+    def _write(self, path: Path, tree: Tree) -> None:
+        copies.save_logs(self._own, self._own.trace, self._own.older_trace, self._own.ledger)
+        write(path, tree)
 
     def flush(self) -> None:
         """Write all lines that are still in memory."""

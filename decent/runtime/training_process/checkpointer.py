@@ -26,7 +26,7 @@ from torch.optim import Optimizer
 
 from decent import compat
 from decent.errors import ConfigError, DamagedFile, ModelError, UnfitCheckpoint
-from decent.files import digests
+from decent.files import copies, digests
 from decent.files.journal import Journal
 from decent.files.run_folder import RunFolder
 from decent.files.worker_log import say
@@ -324,6 +324,8 @@ class Checkpointer:
 
 
 def _write_checkpoint(files: Checkpoints, span: CheckpointSpan, state: TrainingState) -> None:
+    own = RunFolder(files.run).worker(files.me)
+    copies.save_logs(own, own.log, own.metrics, own.written)
     path = files.path(span, "training")
     with digests.writing_in_place(path) as file:
         torch.save(compat.add_format_number(state), file)

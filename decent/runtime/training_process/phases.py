@@ -80,7 +80,8 @@ def _move_own_files(folder: Path, me: int, before: int) -> None:
     files = RunFolder(folder).worker(me)
     home = RunFolder(folder).phase(before).worker(me).path
     for path in files.of_training:
-        digests.move_with_digest(path, home)
+        with warn_on_os_error(f"move {path}"):
+            digests.move_with_digest(path, home)
     Checkpoints(folder, me, 1).discard(0)
     files.checkpoint_list.unlink(missing_ok=True)
 

@@ -15,7 +15,7 @@ import os
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
 from itertools import count
 from pathlib import Path
 from types import ModuleType
@@ -23,7 +23,7 @@ from typing import Any
 
 from decent.errors import DamagedFile
 from decent.files.run_folder import RunFolder
-from decent.files.writing import read_json, warn_on_os_error, write_stored
+from decent.files.writing import read_json, write_stored
 from decent.inputs.script import IN_WORKER
 from decent.runtime.shared.endpoints import Endpoints
 from decent.runtime.shared.imports import after_import
@@ -140,10 +140,7 @@ def has_worker_ended(worker: int) -> bool:
 
 def _publish_outcome(folder: Path, me: int, call: str, succeeded: bool) -> None:
     _outcomes[call] = succeeded
-    file = RunFolder(folder).worker(me).prepared
-    # A worker that waits for the end of the script also notices that of its process.
-    with warn_on_os_error(f"write {file}") if call == END else nullcontext():
-        write_stored(file, {"calls": _outcomes})
+    write_stored(RunFolder(folder).worker(me).prepared, {"calls": _outcomes})
 
 
 def _wait_for_any_worker(folder: Path, world: World, workers: Sequence[int], call: str) -> None:
@@ -200,7 +197,7 @@ def outside_turn() -> Iterator[None]:
 
 def _take_turn(folder: Path, world: World) -> None:
     global _turn
-    path = RunFolder(folder).workers / TURN
+    path = RunFolder(folder).live / TURN
     os.close(os.open(path, os.O_RDONLY | os.O_CREAT | NO_LINKS, 0o666))
     _turn = PathLock(path)
     with Reminder(world.me, world.report) as reminder:
