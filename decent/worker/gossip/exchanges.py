@@ -20,6 +20,7 @@ import math
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -102,6 +103,7 @@ class EdgeGossip:
         self._room = max(USUAL_EDGES, len(peers)) + 1  # for edges, of which kept ones go first
         self._turns: list[Edge] = []  # the edge that has waited longest is first
         self._generations: dict[int, int] = {}  # the last one of each dropped edge
+        self._before_edge: dict[int, m.Packet] = {}  # by peer, a half that came before its edge
         for peer in peers.values():
             self._new_edge(peer)
         self._while_mixing = while_mixing
@@ -126,10 +128,18 @@ class EdgeGossip:
             edge.model.on_break()
             self.edges[peer.id] = edge
             self._turns.append(edge)
-            return
-        self._free_kept_edges(self._room - 1)
-        self._new_edge(peer).model.generation = generation
-        self.repair(peer.id)
+        else:
+            self._free_kept_edges(self._room - 1)
+            self._new_edge(peer).model.generation = generation
+            self.repair(peer.id)
+        if peer.id in self._before_edge:
+            answer = partial(self._answer_early_half, peer)
+            self.context.deferred.run(("early half", peer.id), answer, self.context.now_s)
+
+    def _answer_early_half(self, peer: Peer) -> None:
+        packet = self._before_edge.pop(peer.id, None)
+        if packet is not None and not self._is_paused():
+            self.receive(peer, packet)
 
     def drop_edge(self, peer: int, may_return: bool = False) -> None:
         """Free the z of the edge to `peer`, or keep it for a while if that peer `may_return`."""
@@ -405,6 +415,8 @@ class EdgeGossip:
         """Handle a peer's message. With a `refusal`, no further exchange is made."""
         message = packet.message
         edge = self.edges.get(peer.id)
+        if edge is None and isinstance(message, m.Mix) and packet.payload is not None:
+            self._before_edge[peer.id] = m.Packet(message, packet.payload.copy())
         if edge is None or not isinstance(message, m.Mix | m.Reset) or not edge.model.z.pieces:
             return
         if message.generation > edge.model.generation:
@@ -566,6 +578,7 @@ class EdgeGossip:
 
     def abandon_all(self, peer: Peer, reason: str) -> None:
         """Keep the open exchanges with a dead `peer`: they are completed if it is heard again."""
+        self._before_edge.pop(peer.id, None)
         if edge := self.edges.get(peer.id):
             edge.late.update(edge.stream.in_flight)
             self.context.note_contact(peer.id, "failed")
@@ -573,6 +586,7 @@ class EdgeGossip:
     def forget(self, peer: int) -> None:
         """Begin a new generation with a `peer` that has restarted."""
         self._generations.pop(peer, None)
+        self._before_edge.pop(peer, None)
         self.kept.pop(peer, None)
         if edge := self.edges.get(peer):
             self.context.stats.abandoned += bool(edge.stream.in_flight)
