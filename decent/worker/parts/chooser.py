@@ -95,6 +95,7 @@ class PartChooser:
         self._divisions = [Division(step, ())]
         self._version = 0  # of those
         self._author = NOBODY
+        self._met: set[int] = set()
         self._planner = Planner()
         self._compared: tuple[int, dict[int, Offer]] = step, {}  # when the planner was last asked
         self._trial = range(0)  # the steps of the latest
@@ -186,6 +187,9 @@ class PartChooser:
             if division.step <= step:
                 break
         return division.sizes
+
+    def _holders(self, step: int) -> set[int]:
+        return {worker for worker, size in enumerate(self.sizes_at(step)) if size}
 
     def share_at(self, step: int) -> float:
         """Return this worker's weight in the mean over the workers, at `step`."""
@@ -289,6 +293,8 @@ class PartChooser:
         """Take the latest reports of the living `peers`, and change the parts if that is due."""
         positions = self.positions
         share = self.share_at(positions.step)
+        returned = (peers.keys() & self._met) - positions.peers.keys()
+        self._met |= peers.keys()
         positions.update(peers, Part(share, first_s=self._first_s, offer=self.offer), now_s)
         if self._stage is not PartStage.DIVIDING or self._stays_equal:
             return
@@ -297,10 +303,8 @@ class PartChooser:
         for worker, (step, part, has_ended) in peers.items():
             if part.offer.items not in (0, self.grid.items):
                 continue
-            if part.divisions and (part.version, -worker) > (self._version, -self._author):
-                self._version = part.version
-                self._author = worker
-                self._add_divisions(*part.divisions)
+            if part.divisions:
+                self._compare_plans(worker, peers[worker], worker in returned)
             is_ready = part.stage in (PartStage.OBSERVING, PartStage.DIVIDING)
             if part.stage is PartStage.CATCHING_UP and front - step <= positions.tolerance:
                 # Workers that resume together arrive together, but their reports are late.
@@ -314,6 +318,23 @@ class PartChooser:
         is_planner = self._me == min(offers)
         if self.stage is PartStage.DIVIDING and is_planner and not self._is_near_end:
             self._plan(offers)
+
+    def _compare_plans(self, author: int, peer: PeerProgress, has_returned: bool) -> None:
+        """Take a peer's parts if they are newer. After a split, the side that is far ahead, or
+        else the larger one, keeps its parts."""
+        step, part, _ = peer
+        is_newer = (part.version, -author) > (self._version, -self._author)
+        lead = step - self.positions.step
+        if abs(lead) <= self.positions.tolerance:
+            lead = sum(map(bool, part.divisions[-1].sizes)) - len(self.latest_sizes)
+        if has_returned and lead:
+            is_newer = lead > 0
+            if not is_newer and part.version >= self._version:
+                self._version = part.version + 1
+        if is_newer:
+            self._version = part.version
+            self._author = author
+            self._add_divisions(*part.divisions)
 
     @property
     def _is_near_end(self) -> bool:
@@ -340,6 +361,7 @@ class PartChooser:
         compared_at, compared = self._compared
         sizes = self.latest_sizes
         is_valid = sum(latest.sizes) == self.grid.items and fits(self.grid, offers, sizes)
+        is_valid &= self._holders(step) <= offers.keys()  # before the latest parts begin
         age = step - latest.step
         has_newcomer = bool(offers.keys() - compared.keys())
         is_due = age > 0 and (has_newcomer or step >= compared_at + min(RARELY, age // RARELY))
@@ -354,7 +376,7 @@ class PartChooser:
             start = step  # each further step would leave out samples
         else:
             chosen = self._find_better_sizes(offers, step - compared_at, horizon)
-        if chosen != sizes:
+        if chosen != sizes or self._holders(start) - offers.keys():
             self._version += 1
             self._author = self._me
             self._add_divisions(_division(start, chosen))
@@ -380,11 +402,20 @@ class PartChooser:
         if self.stage is not PartStage.DIVIDING:
             return False
         if not self.share_at(positions.step):
-            return positions.is_ahead_of_all
+            return positions.is_ahead_of_all or self._awaits_new_parts
         return self._needs_memory_of_laggard or any(
             worker == self._main or positions.is_worth_waiting_for(worker, now_s)
             for worker in positions.laggards(positions.tolerance)
         )
+
+    @property
+    def _awaits_new_parts(self) -> bool:
+        """True if all who have a part of this step are lost, so that nobody would make it."""
+        positions = self.positions
+        holders = self._holders(positions.step)
+        is_orphan = bool(holders) and not holders & positions.peers.keys()
+        is_planned = not (self._stays_equal or self._is_near_end)
+        return is_orphan and is_planned and positions.step >= positions.lead
 
     @property
     def _needs_memory_of_laggard(self) -> bool:
