@@ -133,10 +133,11 @@ class Peer:
     def check_silence(self, now_s: float, limits: Limits, is_late: bool = False) -> State | None:
         """Mark the peer as silent or dead after a timeout. Return its new state, or None.
 
-        A worker that `is_late` doubts the link also to a peer that it has never heard.
+        A worker that `is_late` doubts the link also to a peer that it has never heard, and one
+        that resumes to a peer that it has heard before.
         """
         before = self.state
-        has_started = is_late or before != "expected"
+        has_started = is_late or before != "expected" or self.has_sent_hello
         self.is_missed |= has_started and now_s - self.linked_s > limits.silent_s
         if self.has_link:
             self.detour = ()
