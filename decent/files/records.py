@@ -114,6 +114,8 @@ class Account(TypedDict):
     """the share of gossip's exchanges that were in low-rank factors, and their bits for a value"""
     unreached: NotRequired[list[int]]
     """workers of other machines that the merge went without, and that may still be running"""
+    lost_steps: NotRequired[int]
+    """steps that the model lacks, because the only workers that had them were lost"""
 
 
 class PartLimits(TypedDict, total=False):

@@ -177,6 +177,7 @@ class Stats(Checkpointed):
     link_bits: float = 0.0  # per parameter and step, as continuous means have last measured
     mean_share: float = 0.0  # how much it has of the mean that is under way; 0 without one
     mean_left_s: float = 0.0  # until it has all
+    lost_steps: int = 0  # of the run, that the merged model lacks because their workers were lost
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Take the stored counters, except those that no longer exist."""

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from decent.worker.pace import StepClock
 from decent.worker.peers.peer import Peers
+from decent.worker.peers.staleness import Team
 from decent.worker.wire import messages as m
 
 SAMPLE_S = 0.5
@@ -110,6 +111,11 @@ class ProgressTracker:
         return (1.0 if part is None else part.share) * samples_per_step(self.training)
 
     @property
+    def divides_batches(self) -> bool:
+        """Whether the workers go through the same batches, and each takes a part."""
+        return self.training.part is not None and not self.training.part.is_whole
+
+    @property
     def pace(self) -> float:
         """The share of the ticks in which a site makes a step; 1 for other workers."""
         return pace_of(self.training)
@@ -148,9 +154,19 @@ class ProgressTracker:
         A part of each batch is easily given back, so that does not wait until it counts as dead.
         """
         members = self._peers.members
-        if members is not None and self.training.part is not None and members.is_overdue(worker):
-            return True
-        return self._peers.is_dead(worker)
+        if self.training.part is None or self._peers.is_dead(worker):
+            return self._peers.is_dead(worker)
+        return (
+            self._peers[worker].state == "silent" if members is None else members.is_overdue(worker)
+        )
+
+    def team(self) -> Team | None:
+        """Return the pace of the connected workers, unless they make each step together."""
+        if self._is_site or self.divides_batches or not self._step_s:
+            return None
+        there = (each for k, each in self.reports.items() if self._peers.is_there(k))
+        steps_s = [self._step_s, *(each.step_s for each in there if each.step_s and not each.ended)]
+        return Team(self._step_s, sum(self._step_s / each for each in steps_s), min(steps_s))
 
     def live_peer_reports(self) -> Iterator[tuple[int, m.Progress]]:
         """Yield the peers that are not dead, with their reports."""

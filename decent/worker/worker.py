@@ -239,6 +239,7 @@ class Worker:
         # DADAO's dual variables have to keep their sum, so none of its models may be left out.
         is_used = settings.leaves_out_stale and not self.slots.system.residual.any()
         staleness = Staleness(self.slots.chunks, context.limits.silent_s, is_used)
+        staleness.team = self.run_progress.team
         staleness.has_old_rate = self.run_progress.trails_by
         staleness.unshared_steps = lambda: context.clock.steps - context.stats.shared_steps
         return staleness

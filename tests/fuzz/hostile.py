@@ -111,7 +111,8 @@ class Liar:
         """Return the claim of a model that is far ahead, far behind or missing."""
         choice = self.random.choice
         claim = m.Standing(choice([-1, 0, 9, *HUGE]), choice([0, 9, *HUGE]), choice([False, True]))
-        return choice([None] * 9 + [claim])
+        work = m.Work(*(choice([0, 9, *HUGE]) for _ in range(3)))
+        return choice([None] * 18 + [claim, claim._replace(work=work)])
 
     def path(self) -> tuple[int, ...]:
         """Return a detour, which may have loops, strangers, or no place for the victim."""

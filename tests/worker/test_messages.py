@@ -43,8 +43,10 @@ MEMBERS = st.builds(m.Member, COUNTS, COUNTS, COUNTS, health=..., role=..., prog
 NEWS = st.builds(
     m.News, st.sampled_from(m.Need), COUNTS, COUNTS, st.booleans(), COUNTS, st.tuples(MEMBERS)
 )
+WORKS = st.builds(m.Work, COUNTS, COUNTS, COUNTS)
 FIELDS = {
-    m.Standing | None: st.none() | st.builds(m.Standing, COUNTS, COUNTS, st.booleans()),
+    m.Standing | None: st.none()
+    | st.builds(m.Standing, COUNTS, COUNTS, st.booleans(), st.none() | WORKS),
     m.News | None: st.none() | NEWS,
     m.Pair | None: st.none() | st.tuples(COUNTS, COUNTS),
     m.Hops: st.integers(0, m.MAX_REPORTS),

@@ -52,6 +52,8 @@ def account_for(results: Sequence[WorkerResult], here: Collection[int] = ()) -> 
     unreached = {k for me in stats.keys() & {*here} for k in stats[me].get("unreached", ())}
     if unreached - {*here}:
         account["unreached"] = sorted(unreached - {*here})
+    if lost := max((each.get("lost_steps", 0) for each in stats.values()), default=0):
+        account["lost_steps"] = lost
     return account
 
 
@@ -91,6 +93,12 @@ def warn_of_losses(account: Account, steps: int, averaging: str | None) -> Itera
         yield (
             f"{100 * counted['share']:.2g} % of the samples were left out, because the workers "
             "that had them were lost, fell behind or lacked memory. Train that much longer"
+        )
+    if "lost_steps" in account:
+        yield (
+            f"the model lacks about {format_count(account['lost_steps'], 'step')}, because the "
+            "workers that had them were lost before they could pass them on. Use the model or "
+            "checkpoint of such a machine if it has one, or train that much longer"
         )
     done, due = account.get("means", (0, 0))
     if averaging in BLOCKING and 0 < done < MOST_MEANS * due - 1:

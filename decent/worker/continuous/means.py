@@ -139,6 +139,7 @@ class ContinuousMeans:
     def _on_model_downloaded(self, source: m.Status | None, kept: bool) -> None:
         if source is not None and not self.recovery.has_parameters:
             self._on_joined(source.steps)
+        self.sender.fork_left = float(kept)
         if kept and not self._merges_whole_models:
             self.sender.resume_final_flush()
         self._has_news = True
@@ -187,19 +188,19 @@ class ContinuousMeans:
         )
 
     def _count_sleep_as_outage(self) -> None:
-        """Go on without the peers that take this worker for dead, because it has slept.
+        """Go on without the peers that miss this worker, because it has slept.
 
-        They are not dead here yet. But they count their steps in full, so the histories fork.
+        They are not silent here yet. But they count their steps in full, so the histories fork.
         """
         context = self.context
-        dead_s = context.limits.dead_s
-        if context.now_s > context.woke_s + dead_s:
+        if context.now_s > context.woke_s + context.limits.dead_s:
             return
         for other in self.replica.peers_not_dead:
-            is_overdue = other.status_s < min(context.woke_s, context.now_s - dead_s)
-            if is_overdue and other.status is not None and not other.is_ignored:
-                other.is_ignored = True
-                self.replica.breaks.begin(other.peer, other.status, other.link.rate)
+            is_overdue = other.status_s < min(
+                context.woke_s, context.now_s - context.limits.silent_s
+            )
+            if is_overdue and not other.is_ignored:
+                self.on_silence(other.peer.id)
 
     @property
     def _held_due_s(self) -> float:
@@ -349,7 +350,11 @@ class ContinuousMeans:
         return ()
 
     def on_silence(self, peer: int) -> None:
-        """Do nothing: a silent peer keeps its weight, and asks later for what it has missed."""
+        """Stop counting on a silent peer, unless it is a site: nobody goes on without that."""
+        other = self.replica.others.get(peer)
+        if other and other.status is not None and self.context.limits.sites is None:
+            other.is_ignored = True
+            self.replica.breaks.begin(other.peer, other.status, other.link.rate)
 
     # messages of peers
 

@@ -62,6 +62,7 @@ class Recovery:
         self._snapshots: dict[int, ModelSnapshot] = {}  # by the peer that reads it
         self._cut_off_from: set[int] = set()  # peers that have forgotten what this worker lacks
         self._keeps = False  # its parameters, when it has read a model
+        self._had = 0  # updates, before it began to catch up
         self._began_s = math.inf  # the present transfer, of updates or of the model
         self._counts_from_s = -math.inf  # when this worker may have a weight again after it
         self._led_s = -math.inf  # when a peer was last known that does not catch up itself
@@ -98,6 +99,8 @@ class Recovery:
             self.reading.poll()
         if not self.has_parameters:
             self._check_join_timeout()
+        if self._context.staleness.is_behind and sum(self._replica.history.counts) > self._had:
+            self._keeps = False  # even if the peers that it is behind are lost now
         if self._replica.catches_up and self._has_caught_up():
             self._context.deferred.run("caught up", self._finish_catching_up, now_s)
 
@@ -145,6 +148,7 @@ class Recovery:
         """Keep the parameters apart until the common model has the peers' updates."""
         self._replica.catches_up = True
         self._keeps = True
+        self._had = sum(self._replica.history.counts)
         self._led_s = self._context.now_s
         self._began_s = max(0.0, self._context.now_s)
 
@@ -193,7 +197,8 @@ class Recovery:
         else:
             self._replica.load_common_model()
         self._on_complete(source, kept)
-        self._context.staleness.on_taken(None, 1.0)
+        if any(self._context.staleness.is_recent(s.standing) for s in self._replica.statuses()):
+            self._context.staleness.on_taken(None, 1.0)
 
     # single updates
 

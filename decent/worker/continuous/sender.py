@@ -57,6 +57,8 @@ MUCH_UNSENT = 0.25
 """With a larger `Stats.unsent_share`, the common model is far worse than the workers' own."""
 NOTABLY_UNSENT = 0.05
 """From this share on, a mean of these is worth its time."""
+FORK_SENT = 0.03
+"""A fork's difference counts as sent when this share of its squared norm is left."""
 
 
 def end_s(training_s: float) -> float:
@@ -118,6 +120,7 @@ class Sender:
         self._progress = progress
         self._wait = wait
         self._has_straggled = False  # so its difference has the changes of many steps
+        self.fork_left = 0.0  # the unsent share of what it has learned during a split
         self._has_script_written = False  # to the parameters, apart from optimizer steps
         self._round: SendRound | None = None
         self._outbox = Outbox(replica)
@@ -411,7 +414,8 @@ class Sender:
         report = self._replica.screen.report
         self._has_script_written |= report.written
         if not report.written:  # what a script has written is no step
-            weight = part.share if self._has_straggled else part.factor
+            is_long = self._has_straggled or self.fork_left > FORK_SENT
+            weight = part.share if is_long else part.factor
             weight *= self._replica.step_size.gain * self._replica.drift.update_scale
         aside = None
         cut: Array | float = 0.0
@@ -676,6 +680,7 @@ class Sender:
             if 2 * len(self._wait.awaited) >= len(self._replica.live_peers):
                 self._replica.give_up_held()  # their updates take its place during the wait
         is_all_sent = round.left <= ROUNDING**2 * round.norm or not self.weight
+        self.fork_left *= min(1.0, round.left / round.found) if round.found else 0.0
         if not self._has_dropped_rest:
             stats.sent_squared += max(0.0, round.found - round.left)
             stats.unsent_share = 0.0

@@ -98,8 +98,11 @@ class ModelChangeMonitor:
         if self._common is not None:
             self._common[:] = self._slots.array[0]
 
-    def report_on_part(self, number: int) -> tuple[Report, float]:
-        """Return a report on a model part's change, and the clipping factor for its weight."""
+    def report_on_part(self, number: int, by_steps: bool = False) -> tuple[Report, float]:
+        """Return a report on a model part's change, and the clipping factor for its weight.
+
+        `by_steps` multiplies that by the steps in the change, so that a side with few counts less.
+        """
         part = self._parts[number]
         chunks = self._chunks[number]
         change = self._measure_change(chunks, part)
@@ -116,7 +119,8 @@ class ModelChangeMonitor:
             held_at=part.held_at,
         )
         values = sum(map(self._slots.size, chunks))
-        return report, self._clip_factor(change.distance / math.sqrt(values / self._slots.values))
+        factor = self._clip_factor(change.distance / math.sqrt(values / self._slots.values))
+        return report, factor * max(1, interval) if by_steps else factor
 
     def report_on_model(self) -> tuple[Report, float]:
         """Return the whole model's outlier report and clipping factor, for the final merge.

@@ -67,6 +67,7 @@ class PeriodicAveraging(AllReduceRounds):
     weight: float = 1.0
     batch_share: Callable[[], float] = lambda: 1.0
     """returns the worker's part of each batch, by which its weight is multiplied"""
+    divides_batches: Callable[[], bool] = lambda: False
     changes: ModelChangeMonitor | None = None  # set by `begin_reporting`
     begun: int = 0  # the number of the next part
     downloading: bool = False  # has no parameters yet, so it takes part in no mean
@@ -218,9 +219,11 @@ class PeriodicAveraging(AllReduceRounds):
             return
         report = None
         share = 1.0
+        staleness = self.context.staleness
         if self.changes is not None:
-            report, share = self.changes.report_on_part(number % self.parts)
-            if self.context.staleness.is_behind:  # however many means it has had
+            report, share = self.changes.report_on_part(number % self.parts, self.divides_batches())
+            # With whole batches, a side that has had fewer means may still have worked as much.
+            if staleness.is_behind or (staleness.is_used and staleness.team()):
                 report = msgspec.structs.replace(report, means=None)
         round = FIRST_MEAN + number
         self.begun = number + 1
@@ -233,7 +236,7 @@ class PeriodicAveraging(AllReduceRounds):
         latest = self._latest.get(number % self.parts) if self._slow else None
         encoding = self._encoding(latest)
         first_tree = self._first_tree(number)
-        weight = share * self.weight * self.batch_share()
+        weight = share * self.weight * self.batch_share() * staleness.pace
         reduction = self.begin(round, vector, weight, first_tree, encoding, report)
         if number % self.parts == 0:  # the other parts follow at all workers
             reduction.send_heartbeats()  # which tell them that a mean has begun
@@ -266,7 +269,9 @@ class PeriodicAveraging(AllReduceRounds):
         merge.encoding = self._encoding_of_merge()
         if self.changes is not None:
             merge.report, share = self.changes.report_on_model()
-            merge.offered *= share
+            merge.offered *= share * self.context.staleness.pace
+            if self.context.staleness.is_slower:  # and has not ended early
+                merge.report = msgspec.structs.replace(merge.report, means=None)
 
     def _encoding_of_merge(self) -> Encoding:
         """Return the final merge's compression: deltas to the last global average, if any.

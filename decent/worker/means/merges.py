@@ -19,6 +19,7 @@ from decent.worker.means.meetings import Meetings
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.means.reductions import AllReduceRounds
 from decent.worker.peers.peer import Peer
+from decent.worker.peers.staleness import FEW
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 
@@ -217,10 +218,19 @@ class FinalAllReduces(AllReduceRounds):
 
     def _check_result(self, reduction: TreeAllReduce) -> None:
         super()._check_result(reduction)
-        if reduction.round == 0 and reduction.result is not None and reduction.dead:
+        if reduction.round == 0 and reduction.result is not None:
             self.context.stats.unreached = self.peers.unreached(reduction.dead)
+            self._count_lost_steps(reduction)
         elif reduction.round == 0:
             self.context.stats.unreached = []
+
+    def _count_lost_steps(self, merge: TreeAllReduce) -> None:
+        """Note the steps that this worker has heard of, and that nobody has made up for."""
+        staleness = self.context.staleness
+        lag = staleness.lag if merge.has_only_stale_models else 0.0
+        lacking = self.meetings.progress.step - (staleness.reached + staleness.lag - lag)
+        lost = round(min(staleness.lost + lag, lacking))
+        self.context.stats.lost_steps = lost if lost > FEW else 0
 
     # time
 

@@ -8,6 +8,7 @@ from decent.dynamics import check_continuous
 from decent.schedule import Continuous
 from decent.worker.codes.dense import payload_bytes
 from decent.worker.continuous.means import ContinuousMeans
+from decent.worker.continuous.shares import relative_weight
 from decent.worker.gossip.rounding import CommonEncoding
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.methods.base import LEAST_WEIGHT, Method, WorkerParts
@@ -38,6 +39,7 @@ class ContinuousMethod(Method):
             parts.settings.first_step,
         )
         parts.wait.exchanges = self
+        parts.context.staleness.is_mixing = lambda: not means.replica.catches_up
         wish = parts.schedule.correct_drift
         means.replica.drift.is_wanted = wish is True
         means.replica.drift.is_detected = wish == "auto" and parts.settings.detects_drift
@@ -77,7 +79,9 @@ class ContinuousMethod(Method):
 
     @property
     def _share(self) -> float:
-        return max(LEAST_WEIGHT, self.parts.progress.batch_share)
+        return max(
+            LEAST_WEIGHT, relative_weight(self.parts.progress, self.context.limits.weighs_by_speed)
+        )
 
     def exchanges_made(self) -> float:
         """Count each bit that was sent for a parameter as an exchange, as in gossip."""
@@ -104,8 +108,7 @@ class ContinuousMethod(Method):
         is_coarse = self.means.merges_coarsely
         if is_coarse or not self.context.limits.merges_whole:
             merge.encoding = CommonEncoding(replica=self.means.replica, unchanged=not is_coarse)
-        if is_coarse:
-            merge.offered *= self._share
+        merge.offered *= self._share
         if is_coarse or self.meetings.result is not None:
             self.context.stats.unsent_share = 0.0
         super().prepare_merge(merge)

@@ -45,6 +45,7 @@ class WholeModels(Method):
             codec=parts.settings.codec,
             slots=slots,
             batch_share=lambda: parts.progress.batch_share,
+            divides_batches=lambda: parts.progress.divides_batches,
         )
         if takes_means(parts.schedule):
             means.begin_reporting()

@@ -7,7 +7,11 @@ A worker that hears its peers all the time follows their number, however slow it
 is allowed for by its weight. Steps that the run has made while it was away are a *lag*. Exchanges
 shrink the lag as they shrink the difference between the models, and so do its own steps.
 
-Only living peers count, so a model is never behind one that is lost.
+Fewer steps need not be less work. A side of a split is not behind if it has trained for as long as
+the other, or if its workers have made more steps together. It then counts by their weights, as if
+it had stayed connected. That does not hold for divided batches, where both sides take the same.
+
+Only living peers count, so a model is never behind one that is lost. What it lacked is noted.
 """
 
 from __future__ import annotations
@@ -15,11 +19,11 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from decent.worker.wire.messages import Standing
+from decent.worker.wire.messages import Standing, Work
 
 FEW = 2
 """steps that a model may always lack"""
@@ -31,6 +35,14 @@ BURST_S = 1.0
 """Messages that have waited in a queue arrive within this time. They show no steady contact."""
 OLD_STEPS = 10
 """A woken script may make so many steps at its old learning rate before it skips to the run's."""
+
+
+class Team(NamedTuple):
+    """The time of a worker's step, and the `steps` that all connected workers make meanwhile."""
+
+    step_s: float
+    steps: float
+    shortest_s: float  # of their steps
 
 
 class RecentSum:
@@ -63,14 +75,23 @@ class Staleness:
         """from the moment that it lacks too much, until it lacks at most one step"""
         self.lag = 0.0
         """the largest of all chunks"""
+        self.is_slower = False
+        """from the moment that it counts with fewer steps, until it has been averaged"""
+        self.lost = 0.0
+        """the steps that it was behind workers which were then lost"""
+        self.team: Callable[[], Team | None] = lambda: None
+        """returns who trains this model; None if they divide their batches"""
         self.is_mixing: Callable[[], bool] = lambda: True
         """returns whether the peers' steps can reach this model"""
         self.has_old_rate: Callable[[float], bool] = lambda steps: False
         """returns whether the script is more than so many steps before the run's"""
         self.unshared_steps: Callable[[], int] = lambda: 0
-        self._is_used = is_used
+        self.is_used = is_used
         self._front = 0.0  # the furthest that this model, or a peer's, has reached
         self._lags = np.zeros(chunks)
+        self._team: Team | None = None  # at the latest step
+        self._trained_s = 0.0
+        self._all_steps = 0.0  # of all workers that have trained this model
         self._peers: dict[int, Standing] = {}
         self._gained = RecentSum(silent_s + 2 * BURST_S)  # by this model, apart from catching up
         self._heard = RecentSum(BURST_S)
@@ -84,21 +105,37 @@ class Staleness:
     def reached(self) -> float:
         return self._front - self.lag
 
+    @property
+    def pace(self) -> float:
+        """The share of the others' steps that this model has made while it `is_slower`."""
+        team = self.team() if self.is_slower else None
+        return team.shortest_s / team.step_s if team else 1.0
+
     def floor(self, now_s: float, peer: int | None = None) -> int:
         """Return the least that another model has to have reached, to be averaged with this one."""
-        if self._is_resuming or not self._is_used:
+        if self._is_resuming or not self.is_used:
             return 0
+        return max(0, math.floor(self.reached - self._allowed_steps(now_s, peer)))
+
+    def _allowed_steps(self, now_s: float, peer: int | None) -> float:
         apart = 0 if peer is None else self._steps - self._lost_at.get(peer, self._steps)
-        allowed = self._gained.at(now_s) + FEW + APART * max(apart, self.unshared_steps())
-        return max(0, math.floor(self.reached - allowed))
+        return self._gained.at(now_s) + FEW + APART * max(apart, self.unshared_steps())
+
+    def _work(self, now_s: float, peer: int | None = None) -> Work | None:
+        if self._team is None:
+            return None
+        least_s = self._trained_s - self._allowed_steps(now_s, peer) * self._team.shortest_s
+        amounts = 1000 * self._trained_s, 1000 * max(0.0, least_s), self._all_steps
+        return Work(*(min(LAST_STEP, int(each)) for each in amounts))
 
     def standing(self, peer: int, now_s: float) -> Standing | None:
         """Return what a message to `peer` says of this model."""
         if not self.has_model:
             return Standing(-1, 0, True)
-        if not self._is_used:
+        if not self.is_used:
             return None
-        return Standing(math.floor(self.reached), self.floor(now_s, peer), self.is_behind)
+        floor = self.floor(now_s, peer)
+        return Standing(math.floor(self.reached), floor, self.is_behind, self._work(now_s, peer))
 
     # the peers
 
@@ -111,16 +148,28 @@ class Staleness:
         if known is not None and standing.reached < known.reached and not is_prompt:
             return
         self._peers[peer] = standing
-        if not self._is_used:
+        if not self.is_used:
             return
         if peer in self._lost_at and standing.reached >= self.floor(now_s):
             del self._lost_at[peer]
-        if standing.reached > self._front:
+        is_current = self.has_model and not (self.is_behind or standing.is_behind)
+        is_short = is_current and self.reached < standing.floor
+        if is_short and _has_worked_as_much(self._work(now_s), standing.work):
+            self.is_slower = True
+            self._gained.add(standing.reached - self.reached, now_s)
+            self._front = max(self._front, standing.reached)
+            self._lags[:] = self._front - standing.reached
+            self._change_lags(0.0)
+        elif standing.reached > self._front:
             self._follow(standing, now_s)
         if self.lag or self.is_behind:
             if self.reached < standing.floor:
                 self._fall_behind()
             self._review()
+        is_level = is_current and not self.is_behind and 0 <= self.reached - standing.reached < 1
+        if is_level and standing.work is not None:
+            self._trained_s = standing.work.trained_ms / 1000
+            self._all_steps = standing.work.steps
 
     def _follow(self, standing: Standing, now_s: float) -> None:
         """Note that a peer's model has got further than any before."""
@@ -130,7 +179,9 @@ class Staleness:
         are_both_resuming = self._is_resuming and not standing.floor
         if not are_both_resuming:  # a peer's later checkpoint is no sign of an absence
             self._heard.add(gain, now_s)
-        if was_away or standing.is_behind or not (self.has_model and self.is_mixing()):
+        if was_away and not self.is_behind:  # so it lacks all that it has just heard of
+            self._change_lags(self._heard.at(now_s))
+        elif was_away or standing.is_behind or not (self.has_model and self.is_mixing()):
             self._change_lags(gain)
         else:
             self._gained.add(gain, now_s)
@@ -147,6 +198,11 @@ class Staleness:
     def lacks_model(self, peer: int) -> bool:
         return peer in self._peers and self._peers[peer].reached < 0
 
+    def is_recent(self, standing: Standing | None) -> bool:
+        """Return whether a model with this `standing` is behind none that the peers have now."""
+        floors = (each.floor for each in self._peers.values())
+        return standing is None or standing.reached >= max(floors, default=0)
+
     def is_peer_behind(self, peer: int, now_s: float) -> bool:
         """Return whether a peer's model is behind, even if that peer has yet to find it out."""
         standing = self._peers.get(peer)
@@ -156,6 +212,10 @@ class Staleness:
             floor = max(each.floor for each in self._peers.values())
         else:
             floor = self.floor(now_s, peer)
+            if standing.reached < floor and _has_worked_as_much(
+                standing.work, self._work(now_s, peer)
+            ):
+                floor = 0
         return standing.is_behind or standing.reached < floor
 
     # this worker's model
@@ -164,10 +224,14 @@ class Staleness:
         """Count own steps."""
         self._steps += count
         self._is_resuming = False
-        if not self._is_used:
+        if not self.is_used:
             return
         gain = self._step_began_at + count - self.reached
+        self._team = self.team()
         if gain > 0:
+            if self._team:
+                self._trained_s += gain * self._team.step_s
+                self._all_steps += gain * self._team.steps
             self._gained.add(gain, now_s)
             beyond = max(0.0, gain - self.lag)
             self._front = min(self._front + beyond, LAST_STEP)
@@ -181,6 +245,7 @@ class Staleness:
 
     def on_taken(self, chunks: range | None, share: float) -> None:
         """Note that `chunks`, or all, have made up a `share` of their lag by taking from a peer."""
+        self.is_slower &= chunks is not None and chunks.stop < len(self._lags)
         if self.lag:
             self._lags[slice(None) if chunks is None else chunks] *= 1 - share
             self._change_lags(0.0)
@@ -209,6 +274,8 @@ class Staleness:
         """Let the front fall back to what living workers have, and see whether the lag is gone."""
         front = max([self.reached, *(each.reached for each in self._peers.values())])
         if self.lag and front < self._front:
+            if self.is_behind:
+                self.lost += self._front - front + self._steps - self._behind_since
             self._change_lags(front - self._front)
             self._front = front
         if self.is_behind and self.has_model and self.lag <= 1:
@@ -221,8 +288,17 @@ class Staleness:
         self._is_resuming = True
 
     def state(self) -> dict[str, Any]:
-        return {"reached": self.reached}
+        return {"reached": self.reached, "trained_s": self._trained_s, "all_steps": self._all_steps}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         self._front = state["reached"]
         self._step_began_at = self._front
+        self._trained_s = state.get("trained_s", 0.0)
+        self._all_steps = state.get("all_steps", 0.0)
+
+
+def _has_worked_as_much(work: Work | None, other: Work | None) -> bool:
+    """Return whether a model with fewer steps in a row still counts next to the `other`."""
+    if work is None or other is None:
+        return False
+    return work.trained_ms >= other.least_ms or work.steps > other.steps

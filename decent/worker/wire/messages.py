@@ -350,15 +350,27 @@ class News(msgspec.Struct, frozen=True, array_like=True):
     records: tuple[Member, ...]
 
 
+class Work(NamedTuple):
+    """For how long a model was trained, and in how many `steps` of all its workers together.
+
+    A model that was trained for `least_ms` has worked as steadily.
+    """
+
+    trained_ms: Count
+    least_ms: Count
+    steps: Count
+
+
 class Standing(NamedTuple):
     """The step that the sender's model has `reached`, or −1 without one.
 
-    A model below `floor` is behind that one (see `peers.staleness`).
+    A model below `floor` is behind that one, unless it has as much `work` (see `peers.staleness`).
     """
 
     reached: Known
     floor: Count
     is_behind: bool
+    work: Work | None = None
 
 
 class Counted(msgspec.Struct, frozen=True, kw_only=True):
