@@ -6,7 +6,9 @@ import argparse
 import sys
 from collections import Counter
 
-from tests.stories.checks import check, shorten
+import numpy as np
+
+from tests.stories.checks import judge, shorten
 from tests.stories.story import draw
 
 
@@ -20,18 +22,28 @@ def main() -> int:
     played = Counter[str]()
     wrong = Counter[str]()
     rules = Counter[str]()
+    accepted = {}
     for story in map(draw, seeds):
-        problems = check(story)
-        played[story.method] += 1
-        wrong[story.method] += bool(problems)
+        problems, share = judge(story)
+        played.update(story.kinds())
+        wrong.update(story.kinds() if problems else ())
         rules.update({each.partition(":")[0] for each in problems})
+        if share is not None:
+            accepted[story.seed] = share
         if problems and not arguments.whole:
             story, problems = shorten(story, problems)
         if problems or len(seeds) == 1:
             print(story, *problems[:3], sep="\n  ", flush=True)
-    print(f"{wrong.total()} of {played.total()} stories end wrong")
-    print("by method:", ", ".join(f"{k} {wrong[k]} of {count}" for k, count in played.items()))
+    print(f"{wrong['any']} of {played.pop('any')} stories end wrong")
+    print("by kind:", ", ".join(f"{k} {wrong[k]} of {played[k]}" for k in sorted(played)))
     print("by rule:", ", ".join(f"{rule} {count}" for rule, count in rules.items()) or "none")
+    if accepted:
+        least, low, middle = np.quantile([*accepted.values()], [0, 0.1, 0.5])
+        loosest = min(accepted, key=accepted.__getitem__)
+        print(
+            f"least share of the training that would pass: median {middle:.0%}, "
+            f"lowest tenth {low:.0%}, minimum {least:.0%} (seed {loosest})"
+        )
     return bool(wrong.total())
 
 

@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
+from typing import Literal
 
 import pytest
 
+from decent.observe.terminal.account import account_for, warn_of_losses
+from decent.runtime.communicator.connections import ConnectionEvent
+from decent.runtime.shared.endpoints import NOT_STARTED
 from decent.worker.peers.membership import Membership
 from decent.worker.wire.messages import Hello
-from tests.stories.checks import check, shorten
+from tests.stories import learning
+from tests.stories.checks import check, judge, shorten
+from tests.stories.once_wrong import ONCE_WRONG
 from tests.stories.story import METHODS, Event, Story, draw
 from tests.stories.world import STEP, World
 
@@ -19,6 +26,36 @@ SLEEP = Event("sleep", (1,), 10, 160)
 
 NAMED = {
     **{f"sleeper, {each}": replace(PAIR, method=each, events=(SLEEP,)) for each in METHODS},
+    **{
+        f"{name}, {method}": replace(story, method=method, events=(Event("split", side, 10, 110),))
+        for name, story, side in (
+            ("a fast machine is cut off", replace(FOUR, faster=1.3), (0,)),
+            ("a slow machine is cut off", replace(PAIR, steps=70, slower=2.0), (1,)),
+        )
+        for method in METHODS
+    },
+    **{
+        f"three pause while one is cut off, {method}": replace(
+            FOUR,
+            method=method,
+            events=(
+                Event("split", (0,), 10, 110),
+                *(Event("freeze", (k,), 30, 30) for k in (1, 2, 3)),
+            ),
+        )
+        for method in ("gossip", "all", "local-sgd")
+    },
+    **{
+        f"a spare has slept, {method}": replace(
+            PAIR,
+            method=method,
+            steps=70,
+            divided=True,
+            spare=True,
+            events=(Event("sleep", (1,), 50, 20), Event("kill", (0,), 130)),
+        )
+        for method in ("gossip", "all", "local-sgd")
+    },
     "sleeper without a network": replace(
         PAIR, method="all", events=(replace(SLEEP, offline_s=22),)
     ),
@@ -120,9 +157,76 @@ def test_news_of_an_old_restart_leave_nobody_out_of_the_merge(
     assert {(each.among, each.revision) for each in merges} == {((0, 1, 2, 3, 4, 5), 0)}
 
 
-ONCE_WRONG = 1100, 3042, 3071, 3136, 4913, 5668, 6394, 6554, 6718, 6853, 6933
+@pytest.mark.parametrize("method", ["gossip", "all", "local-sgd"])
+def test_the_last_model_says_what_it_lacks(method: str) -> None:
+    """The sleeper hears of the run's step, but its peer dies before the model has come."""
+    events = Event("freeze", (1,), 20, 80), Event("kill", (0,), 99)
+    life = World(replace(PAIR, method=method, events=events)).play(600).lives[1]
+    assert life.worker.context.stats.lost_steps == pytest.approx(100 - life.held[-1], abs=5)
+    assert life.worker.context.stats.lost_steps > 20
+    account = account_for([{"id": 1, "stats": life.worker.context.stats.as_dict()}], [1])
+    assert "the model lacks about" in " ".join(warn_of_losses(account, 100, method))
 
 
-@pytest.mark.parametrize("seed", [*range(40), *ONCE_WRONG])
+@pytest.mark.parametrize("method", ["gossip", "all"])
+def test_a_silent_peer_stops_counting_before_it_is_dead(method: str) -> None:
+    story = replace(PAIR, method=method, steps=60, step_s=0.5, divided=True, quick_beats=True)
+    world = World(replace(story, events=(Event("kill", (1,), 5),))).play(200)
+    assert world.lives[0].held[-1] > 55
+
+
+@pytest.mark.parametrize("method", ["gossip", "all", "local-sgd"])
+@pytest.mark.parametrize("cut_off", [0, 2])
+def test_no_step_is_skipped_while_sides_plan_their_parts(method: str, cut_off: int) -> None:
+    """Each outage is just long enough for both sides to take over the other's samples."""
+    flaps = tuple(Event("split", (cut_off,), at_s, 7) for at_s in range(5, 80, 12))
+    story = replace(PAIR, method=method, workers=3, steps=50, divided=True, quick_beats=True)
+    world = World(replace(story, events=flaps)).play(600)
+    assert {each.number for each in world.log if each.kind == "step"} == {*range(50)}
+    assert min(life.held[-1] for life in world.lives) > 43
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_newcomers_first_half_is_not_sent_twice(seed: int) -> None:
+    join = Event("join", (2,), 5 + seed / 7)
+    world = World(replace(PAIR, seed=seed, step_s=1.0, quick_beats=True, events=(join,))).play(15)
+    assert world.cluster.workers[2].context.stats.completed
+    assert [life.worker.context.stats.repeated for life in world.lives] == [0, 0, 0]
+
+
+@pytest.mark.parametrize("method", ["all", "local-sgd", "pairs"])  # which have no list of members
+def test_a_pair_that_resumes_meets_although_each_was_given_up_as_not_started(method: str) -> None:
+    story = replace(PAIR, method=method, steps=40, checkpoints=True)
+    world = World(replace(story, events=(Event("resume", (), 30),)))
+
+    def tell(what: Literal["gone", "started"]) -> None:
+        for me, worker in world.cluster.workers.items():
+            ConnectionEvent(1 - me, what, NOT_STARTED).deliver_to(worker)
+
+    world.cluster.at(30.001, partial(tell, "gone"))
+    world.cluster.at(33, partial(tell, "started"))
+    world.play(600)
+    assert len(world.lives) == 4
+    assert [each.among for each in world.cluster.merges.values()] == [(0, 1), (0, 1)]
+
+
+def test_the_checks_accept_only_models_with_most_of_the_training() -> None:
+    for name in "sleeper, gossip", "sleeper, all", "a fast machine is cut off, gossip":
+        assert (judge(NAMED[name]).accepted or 0) > 0.85
+
+
+@pytest.mark.long
+def test_a_real_network_is_better_if_three_slower_machines_count() -> None:
+    story, cut_off = learning.SPLITS["one of four, 1.25 times faster"]
+    calm, split = (learning.best_loss(story, cut_off, for_s) for for_s in (0, 260))
+    assert split < 1.02 * calm
+
+
+@pytest.mark.parametrize("story", ONCE_WRONG, ids=lambda story: story.seed)
+def test_a_story_that_once_ended_wrong(story: Story) -> None:
+    assert_holds(story)
+
+
+@pytest.mark.parametrize("seed", range(24))
 def test_a_drawn_story(seed: int) -> None:
     assert_holds(draw(seed))

@@ -1,15 +1,16 @@
 """Plays a story with the settings of a run between machines, and notes what the checks need.
 
 Each step adds about `STEP` to every value, so the mean of a model counts the steps that it holds.
+It also moves the model in a direction that only its worker has, which shows whose steps they were.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from dataclasses import dataclass, replace
-from functools import partial
+from dataclasses import dataclass, field, replace
+from functools import cache, partial
 from itertools import product
-from typing import Any
+from typing import Any, Literal, NamedTuple
 from unittest.mock import patch
 
 import networkx as nx
@@ -23,11 +24,13 @@ from decent.transport import configured
 from decent.worker import Driver, Packet, Worker
 from decent.worker.gossip import blocks
 from decent.worker.slots import Array
-from decent.worker.wire.messages import GROUP, Mix, Partial, Training
+from decent.worker.wire.messages import GROUP, Beat, Mix, Partial, Site, Training
 from tests.stories.story import BITS_PER_S, FOREVER, PAST_S, Event, Story
 from tests.worker.swarm import Scripts
 
 STEP = 0.001
+DIRECTIONS = 95
+"""the most workers that a story can have"""
 LAST_RATE = 0.2
 """the share of their first size to which steps decay"""
 LARGE = {"chunk": GROUP, "gossip_piece": 4 * GROUP, "merges_whole": False}
@@ -36,32 +39,54 @@ MATRICES = ((32, 32),) * 4
 """With an odd seed, its pieces count as wide matrices, so that gossip can send factors."""
 CALM = {"beat_s": 2.5, "silent_s": 6.0, "retry_s": 5.0}
 SLOW = {"beat_s": 5.0, "silent_s": 11.0, "dead_s": 30.0, "retry_s": 10.0, "retry_least_s": 4.0}
+LOSSY = {"loss": 0.02, "duplicate": 0.02, "jitter": 0.4}
+LATENCIES_S = 0.002, 0.01, 0.04, 0.1, 0.2
+SPARE_STEPS = 3.0
+"""the fixed cost of a spare's step, in steps of the others"""
 REUNION_S = 45.0
 """in which workers with a path between them find each other"""
 ENDED = "ended"
 KILLED = "killed"
 
 
+@cache
+def directions(values: int) -> Array:
+    """Return one for each worker. They have the mean 0 and the variance 1, and are orthogonal."""
+    columns = np.random.default_rng(0).normal(size=(values, 1 + DIRECTIONS))
+    columns[:, 0] = 1
+    return np.linalg.qr(columns)[0].T[1:] * values**0.5
+
+
 class Links(Network):
     """Loses all messages in the `broken` directions. The padding of short pieces takes no time."""
 
+    has_rare_beats = False
+    """Then each stands for several real ones, and so is never lost by chance."""
     broken: Counter[tuple[int, int]]
-    partials: defaultdict[int, set[tuple[Any, ...]]]
-    """by worker, the chunks that it has given to each attempt at the merge"""
+    partials: defaultdict[int, dict[tuple[Any, int], float]]
+    """by worker, when it has given a chunk to an attempt at the merge"""
+
+    def link(self, pair: tuple[int, int]) -> Link:
+        if not self.loss:
+            return self.default
+        return Link(LATENCIES_S[(min(pair) + 2 * max(pair) + self.seed) % len(LATENCIES_S)])
 
     def arrivals(self, packet: Packet, now_s: float) -> list[float]:
         message = packet.message
         if isinstance(message, Partial) and message.round == 0:
-            self.partials[message.src].add((message.dead, message.chunk))
+            self.partials[message.src].setdefault((message.dead, message.chunk), now_s)
         if self.broken[message.src, message.dst]:
             return []
         if isinstance(message, Mix) and message.terms.layers in (1, 2):
             nbytes = (message.terms.layers * GROUP + 32) * LARGE["gossip_piece"] // GROUP // 8
             packet = packet._replace(payload=packet.payload[:nbytes])
-        return super().arrivals(packet, now_s)
+        arrivals = super().arrivals(packet, now_s)
+        while not arrivals and isinstance(message, Beat) and self.has_rare_beats:
+            arrivals = super().arrivals(packet, now_s)
+        return arrivals
 
 
-@dataclass
+@dataclass(eq=False)
 class Life:
     """What has become of one process. Amounts of training are sums of the steps' sizes."""
 
@@ -80,20 +105,39 @@ class Life:
     result_s: float = FOREVER
     ended_s: float = FOREVER
     error: str = ""
+    held: Array = field(default_factory=lambda: np.zeros(0))  # by its result: see `World.held_in`
+
+
+class Entry(NamedTuple):
+    """What a `worker` has done. A step has the run's `number`, and a checkpoint that of its cut.
+
+    A step has a `share` only if the batches are divided.
+    """
+
+    at_s: float
+    kind: Literal["step", "checkpoint", "restore", "kill", "result", "regroup"]
+    worker: int
+    number: int = 0
+    size: float = 0.0
+    share: float = 0.0
+    life: Life | None = None
 
 
 class World:
     """The cluster of a `story`. `groups` lists who could reach whom, from each time on."""
 
-    def __init__(self, story: Story) -> None:
+    def __init__(self, story: Story, values: int = 0) -> None:
         self.story = story
         self.lives: list[Life] = []
         self.groups: list[tuple[float, list[set[int]]]] = []
         self.happened: list[tuple[float, Event]] = []
+        self.log: list[Entry] = []
         self.merge_s = FOREVER
         """when the first worker has ended its training"""
         words = [f"workers={story.workers}", f"steps={story.steps}", f"seed={story.seed}"]
         words += [f"averaging={story.method}", "merge.alone=true"]
+        if story.private:
+            words.append("work.data=private")
         if story.method in ("local-sgd", "diloco"):
             words.append("schedule.every=8")
         if story.method == "diloco":  # whose momentum would run ahead of the steps
@@ -101,7 +145,7 @@ class World:
         self._config = configs.load(None, words)
         self._topology = self._config.make_topology()
         bits = BITS_PER_S[story.link]
-        self.values = 4096 if bits else 64
+        self.values = values or (4096 if bits else 1 + DIRECTIONS)
         self._settings = self._run_settings()
         self.limits = self._settings.limits
         self._rng = np.random.default_rng(story.seed)
@@ -110,12 +154,15 @@ class World:
         self._present: dict[int, Life] = {}
         self._pauses = Counter[int]()
         self._awake_s = defaultdict[int, float](float)
-        self._planned = sum(map(self.size_at, range(story.steps)))
+        self.planned = sum(map(self.size_at, range(story.steps)))
         self.links = Links(self._topology, Link(0.04), story.seed, header_bytes=0)
+        if story.lossy:
+            self.links = replace(self.links, **LOSSY)
         self.links.uplink_bps = bits and bits * self.values
+        self.links.has_rare_beats = not story.quick_beats
         self.links.broken = Counter()
-        self.links.partials = defaultdict(set)
-        slowness = [1.0] * (story.workers - 1) + [story.slower]
+        self.links.partials = defaultdict(dict)
+        slowness = [*map(story.slowness, range(story.workers))]
         self.cluster = Cluster(
             [self._make(me) for me in range(story.workers)],
             self.links,
@@ -123,20 +170,32 @@ class World:
             paces=[Pace(story.step_s * each, 0.05) for each in slowness],
             seed=story.seed,
             make=self._make,
-            shares_progress=self._config.shares_progress and not story.divided,
+            shares_progress=self._config.shares_progress and not (story.divided or story.private),
             encodes_heartbeats=False,
         )
         self._scripts = None
         if story.divided:
-            whole_s = story.step_s * sum(1 / each for each in slowness)
+            fixed_s = [0.0] * (story.workers - 1) + [story.spare * SPARE_STEPS * story.step_s]
+            whole_s = story.step_s * sum(1 / each for each in slowness[: -story.spare or None])
             wholes_s = [whole_s * each for each in slowness]
             saves = story.method != "all"  # which has a common model anyway
-            self._scripts = Scripts(self.cluster, 256, story.steps, wholes_s, self._step, saves)
+            self._scripts = Scripts(
+                self.cluster, 256, story.steps, wholes_s, self._step, saves, fixed_s
+            )
+
+    @property
+    def mixing_s(self) -> float:
+        """The time in which a worker's changes reach its neighbours."""
+        story = self.story
+        peers = story.workers - 1
+        bits = {"gossip": min(peers, 4), "all": 2 * peers, "pairs": 32 * min(peers, 4)}
+        interval_s = 8 * story.step_s if story.method in ("local-sgd", "diloco") else 0.0
+        return interval_s + bits.get(story.method, 32) * story.bit_s
 
     def _run_settings(self) -> Any:
         story = self.story
         settings = configured.run_settings(self._config, self.values, 4, remote=True)
-        limits: dict[str, Any] = {"wait": 0.0}
+        limits: dict[str, Any] = {}
         if story.link != "fast":
             limits |= LARGE
             if story.method == "gossip":
@@ -161,9 +220,19 @@ class World:
         with patch.object(blocks, "WIDE", 32):
             worker = Worker(me, self._topology, dynamics, schedule, state, self._settings, driver)
         worker.run_progress.training = Training(self.story.steps)
+        if self.story.private:
+            steps = self.story.steps
+            site = Site(steps, steps * self.story.samples(me), steps)
+            worker.run_progress.training = Training(steps, data=1 + me, site=site)
+        worker.checkpoint = partial(self._checkpoint, worker)  # type: ignore[method-assign]
         self._present[me] = Life(worker, trace, was_away=lines is not None)
         self.lives.append(self._present[me])
         return worker
+
+    def _checkpoint(self, worker: Worker, now_s: float) -> Any:
+        tree = Worker.checkpoint(worker, now_s)
+        self.log.append(Entry(now_s, "checkpoint", worker.me, tree["cut"]))
+        return tree
 
     # training
 
@@ -172,10 +241,19 @@ class World:
         return float(LAST_RATE ** min(1, step / self.story.steps)) if self.story.decays else 1.0
 
     def _step(self, worker: Worker) -> None:
-        size = self.size_at(worker.run_progress.step)
-        change = STEP * size * (1 + self._rng.normal(size=self.values) / 2)
-        worker.slots.array[0] += (change - change.mean() + STEP * size).astype(np.float32)
-        self._present[worker.me].trained += size
+        me = worker.me
+        progress = worker.run_progress
+        size = self.size_at(progress.step)
+        change = STEP * size * (1 + directions(self.values)[me] / 2)
+        worker.slots.array[0] += change.astype(np.float32)
+        self._present[me].trained += size
+        share = progress.batch_share if self.story.divided else 0.0
+        self.log.append(Entry(self.cluster.now_s, "step", me, progress.step, size, share))
+
+    def held_in(self, model: Array) -> Array:
+        """Return the training of each worker that `model` holds, and last that of all."""
+        moved = (model.astype(float) - self._first) / STEP
+        return np.append(2 * directions(self.values) @ moved / self.values, moved.mean())
 
     def _most_possible(self) -> float:
         """Return what a model can hold by now: one step after the other, at the highest speed."""
@@ -202,6 +280,8 @@ class World:
                 assert merge.started, "a training process takes the result only after that"
                 life.result = merge.result.copy()
                 life.result_s = cluster.now_s
+                life.held = self.held_in(life.result)
+                self.log.append(Entry(cluster.now_s, "result", me, life=life))
             if not worker.joining:
                 model = worker.slots.array[0] if life.result is None else life.result
                 if self.story.method == "all" and life.result is None:  # without unsent changes
@@ -209,10 +289,12 @@ class World:
                 held = float(model.mean(dtype=float)) / STEP
                 # While the default catches up, `held` includes changes that it has yet to send.
                 if not (self.story.method == "all" and worker.means.replica.catches_up):
-                    life.peak = min(max(life.peak, held), self._planned)
+                    life.peak = min(max(life.peak, held), self.planned)
                 is_reading = self.story.method == "all" and not worker.means.replica.complete
                 if is_reading and life.was_away:
                     life.peak = 0.0  # its own parameters stand in for the model that it reads
+                if self.story.method == "pairs" and self.story.slowness(-1) > 1:
+                    life.peak = 0.0  # its workers do not keep together, so their models differ
                 life.fall = max(life.fall, life.peak - held)
                 life.ahead = max(life.ahead, held - most)
             if self._has_noticed_past(me) and cluster.now_s < self.merge_s:
@@ -249,12 +331,17 @@ class World:
 
     def had_path(self, first: int, second: int, at_s: float) -> bool:
         """Return whether two workers could reach each other for long enough before `at_s`."""
+        timeline = self.groups_between(at_s - REUNION_S, at_s)
+        return all(any({first, second} <= group for group in groups) for groups in timeline)
+
+    def groups_between(self, from_s: float, to_s: float) -> list[list[set[int]]]:
+        """Return who could reach whom, for each stretch of that time."""
         ends_s = [*(since_s for since_s, _ in self.groups[1:]), FOREVER]
-        return all(
-            any({first, second} <= group for group in groups)
+        return [
+            groups
             for (since_s, groups), end_s in zip(self.groups, ends_s, strict=True)
-            if since_s < at_s and end_s > at_s - REUNION_S
-        )
+            if since_s < to_s and end_s >= from_s
+        ]
 
     # faults
 
@@ -281,11 +368,14 @@ class World:
         return any(each.reductions or each.meetings for each in self.cluster.workers.values())
 
     def _plan(self, events: list[Event], from_s: float = 0.0) -> None:
-        for event in events:
+        for event in (outage for each in events for outage in each.outages()):
             self.cluster.at(from_s + event.at_s, partial(self._begin, event))
 
     def _begin(self, event: Event) -> None:
         cluster = self.cluster
+        if event.kind == "resume":
+            self._resume(event)
+            return
         me = event.workers[0]
         end_s = cluster.now_s + event.for_s
         everyone = range(self.story.workers + self.story.past + len(self.story.events) + 8)
@@ -308,6 +398,19 @@ class World:
             cluster.at(end_s, partial(self._pause, me, -1))
         self.happened.append((cluster.now_s, event))
 
+    def _resume(self, event: Event) -> None:
+        """Kill all processes and resume them, if all are awake and have consistent checkpoints."""
+        cluster = self.cluster
+        if cluster.down or cluster.paused or self.merge_s < FOREVER:
+            return
+        for me, span in cluster.resume_all().items():
+            self.log.append(Entry(cluster.now_s, "restore", me, span.cut))
+            if self._scripts:
+                self._scripts.start(me, cluster.saved[me][-1]["progress"]["step"])
+            if not me:
+                self.happened.append((cluster.now_s, event))
+        self._note_groups()
+
     def _has_model_besides(self, me: int) -> bool:
         founders = [each for each in self.cluster.alive if not self.cluster.workers[each].joining]
         return bool({*founders} - {me})
@@ -318,6 +421,8 @@ class World:
             return
         self._pauses[me] = 0
         self.cluster.rejoin(me)
+        for tree in self.cluster.saved[me][-1:]:
+            self.log.append(Entry(self.cluster.now_s, "restore", me, tree["cut"]))
         if self._scripts:
             self._scripts.start(me)
         self._note_groups()
@@ -325,6 +430,7 @@ class World:
     def _kill(self, me: int, why: str = KILLED) -> None:
         if me in self.cluster.alive:
             self.cluster.kill(me, why)
+            self.log.append(Entry(self.cluster.now_s, "kill", me))
             self._note_groups()
 
     def _break(self, pairs: list[Any], change: int) -> None:

@@ -35,7 +35,8 @@ def wobble(worker: Worker) -> None:
 class Scripts:
     """Makes the steps of a cluster without a learner. A whole `batch` takes a worker `wholes_s`.
 
-    A script that `saves` its model asks for the mean of all after its last step.
+    A script that `saves` its model asks for the mean of all after its last step. `fixed_s` is what
+    a worker's step takes besides, however small its part is.
     """
 
     def __init__(
@@ -46,6 +47,7 @@ class Scripts:
         wholes_s: Sequence[float],
         learner: Callable[[Worker], None] = wobble,
         saves: bool = False,
+        fixed_s: Sequence[float] = (0.0,),
     ) -> None:
         self.taken = np.zeros((steps, batch), int)
         """how often each sample was trained on"""
@@ -55,13 +57,15 @@ class Scripts:
         self._wholes_s = wholes_s
         self._learner = learner
         self._saves = saves
+        self._fixed_s = fixed_s
         for me in c.workers:
             self.start(me)
 
-    def start(self, me: int) -> None:
+    def start(self, me: int, first: int = 0) -> None:
+        """Start a worker's script. If the whole run resumes, its `first` step is a later one."""
         c = self._c
         worker = c.workers[me]
-        script = self._run(worker)
+        script = self._run(worker, first)
 
         def go_on(_: Worker) -> None:
             if (took_s := next(script, None)) is not None:
@@ -69,12 +73,14 @@ class Scripts:
 
         go_on(worker)
 
-    def _run(self, worker: Worker) -> Iterator[float]:
+    def _run(self, worker: Worker, first: int) -> Iterator[float]:
         c = self._c
         me = worker.me
         steps, batch = self.taken.shape
         whole_s = self._wholes_s[me % len(self._wholes_s)]
-        chooser = PartChooser(me, me, 0, whole_s, Offer(), is_late=worker.reductions.returned)
+        fixed_s = self._fixed_s[me % len(self._fixed_s)]
+        chooser = PartChooser(me, me, 0, fixed_s + whole_s, Offer(), worker.reductions.returned)
+        chooser.skips_to = max(chooser.skips_to, first)
         chooser.planned = steps
         self._exchange(worker, chooser)
         while not worker.ready or not all(
@@ -90,13 +96,14 @@ class Scripts:
                 self._exchange(worker, chooser, tells=False)
             chooser._trial = range(0)  # a whole batch that is only timed would overlap all parts
             own = chooser.slice_at(step)
+            took_s = fixed_s + whole_s * own.share if own.share else 0.0
             if own.share:
                 self.times_s[step].append(c.now_s)
-                yield whole_s * own.share
+                yield took_s
                 self.taken[step, own.to_indices(batch)] += 1
                 self._learner(worker)
                 worker.advance(worker.context.clock.steps + 1, c.now_s)
-            chooser.on_step(TimedStep(own.share, whole_s * own.share), c.now_s)
+            chooser.on_step(TimedStep(own.share, took_s), c.now_s)
         if self._saves and chooser.share_at(steps - 1):
             self._exchange(worker, chooser)
             worker.meet(c.now_s)
