@@ -59,7 +59,8 @@ def outcome_of_all_machines(
             what = "was not there when the others were merged"
             faults.append({"worker": worker, "at_s": None, "what": what})
     has_failed = not (outcome["interrupted"] or all(map(_has_left, own.values())))
-    if merged and own.keys().isdisjoint(merged) and has_failed:
+    has_result = merged and outcome["merged_among"] == merged  # also if it only came for that
+    if merged and own.keys().isdisjoint(merged) and has_failed and not has_result:
         faults.append(_missed_merge_fault(machines))
     return outcome | {
         **combine_results(ordered, out),

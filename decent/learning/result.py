@@ -193,7 +193,7 @@ class ResultWriter:
             report["adapters"] = {"policy": "mean of their changes", "factors_off": factors_off}
         self.add_fields(buffers=report)
         here = [worker for worker in self.among if not self._here or worker in self._here]
-        if self._folder is not None and self._me == min(here, default=None):
+        if self._folder is not None and self._me == min(here, default=self._me):
             with self._tolerating_write_errors(RunFolder(self._folder).merged):
                 model = replicas[0].model
                 metadata = self._parameter_order_metadata(model)

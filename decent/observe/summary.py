@@ -399,7 +399,8 @@ def _describe_missing_exchanges(result: WorkerResult, workers: int) -> str:
     """Return a message if a worker has not exchanged models, although many exchanges were due."""
     stats = result.get("stats") or {}
     due = _planned_exchanges(stats)
-    if workers < 2 or _completed_exchanges(stats) or due < ENOUGH_DUE:
+    came_at_end = result.get("joined_after") and not result.get("own_steps")
+    if workers < 2 or came_at_end or _completed_exchanges(stats) or due < ENOUGH_DUE:
         return ""
     message = f"never exchanged models with a peer, although {due} exchanges were due"
     skipped = stats.get("skipped") or {}

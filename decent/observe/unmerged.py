@@ -24,7 +24,7 @@ def how_to_merge(outcome: Outcome, apart: bool = False) -> str | None:
     results = {result["id"]: result for result in outcome.get("results") or []}
     saved = [me for me in outcome.get("saved") or [] if results[me].get("ended") != "left"]
     merged = {me for result in results.values() for me in result.get("merged_among") or []}
-    unmerged = [me for me in saved if me not in merged]
+    unmerged = [me for me in saved if me not in merged and not results[me].get("merged_among")]
     if apart or not unmerged or outcome.get("interrupted"):
         return None
     failed = {fault["worker"] for fault in outcome.get("faults") or []}

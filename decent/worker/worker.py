@@ -92,7 +92,7 @@ class Worker:
         self.deferred = context.deferred
         self._heals = settings.heals
         self._turn = 0
-        self._has_skipped_download = False
+        self.has_skipped_download = False
 
         system = system_on(self.dynamics, topology, settings.codec.mixed_share)
         check_system(self.dynamics.name, system, isolated=isinstance(schedule, Never))
@@ -365,8 +365,9 @@ class Worker:
             self._handle_when_free(packet)
         self.membership.poll()
         if self.joining and (last := self.run_progress.final_steps()):
-            self._has_skipped_download = True
+            self.has_skipped_download = True
             self.method.skip_download()
+            self.meetings.weight = lambda: 0.0
             self._continue_at(last)
         self._start_due_communication()
         self.method.poll()
@@ -681,7 +682,7 @@ class Worker:
         if not self.reductions and self.overlay is not None and self.overlay.search_all():
             self.reductions.searches_until_s = now_s + 2 * self.context.limits.silent_s
         reduction = self.reductions.join(
-            round, vector, 0.0 if self._has_skipped_download else weight
+            round, vector, 0.0 if self.has_skipped_download else weight
         )
         self.poll(now_s)
         return reduction

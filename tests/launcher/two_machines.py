@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 import time
@@ -26,9 +25,9 @@ import os, time, torch
 from torch.utils.data import DataLoader
 
 def reach(moment):
+    print("reached", moment, flush=True)
     if os.environ.get("AT") == moment:
         os.system(os.environ["DO"])
-    print("reached", moment, flush=True)
 
 reach("start")
 torch.manual_seed(0)
@@ -44,7 +43,8 @@ for step, batch in enumerate(DataLoader(torch.randn({STEPS} * 32, 64), 32), 1):
     reach(f"step {{step}}")
     if step == 30 and "SAVES" in os.environ:
         torch.save(model.state_dict(), "milestone.pt")
-torch.save(model.state_dict(), "final.pt")
+if "SAVES_NOTHING" not in os.environ:
+    torch.save(model.state_dict(), "final.pt")
 reach("end")
 """
 """It runs the shell command $DO when it reaches the moment $AT."""
@@ -86,12 +86,10 @@ class Machine:
     def said(self) -> str:
         return (self.home / "output.txt").read_text()
 
-    @property
-    def step(self) -> int:
-        """The last step in the worker's log."""
+    def count(self, step: int) -> int:
+        """Return how often the script has reached `step`."""
         log = "".join(each.read_text() for each in self.run.glob("workers/*/log.txt"))
-        steps = re.findall(r"reached step (\d+)", log)
-        return int(steps[-1]) if steps else 0
+        return log.count(f"reached step {step}\n")
 
     def wait(self) -> int:
         """Return the exit code."""

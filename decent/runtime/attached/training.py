@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.data import IterableDataset
 
+from decent.errors import RuntimeFault
 from decent.files.worker_log import say
 from decent.learning.optimizer import parameter_groups
 from decent.model.changes import Snapshot
@@ -626,15 +627,14 @@ class ScriptTraining:
         """Load the workers' averaged parameters before the script evaluates or saves the model."""
         self.is_saved |= saves
         self._meet(saves, is_likely)
-        meetings = self._meetings
-        if saves and self._is_too_late_for_model and meetings and meetings.has_missed_mean:
-            limits.fail(self._world, NO_MODEL)
 
     @property
     def _is_too_late_for_model(self) -> bool:
-        """True if this worker has come after the last step, and so has downloaded nothing."""
-        is_over = self.is_merged or self.is_catching_up or self._has_trained
-        return self._world.rejoins and not is_over and self._positions.have_all_ended
+        """True if this worker has come after the last step. Only the merge has its model."""
+        session = self.gossip.peer_session
+        if session is None or self.is_merged or self.is_catching_up or self._has_trained:
+            return False
+        return not session.has_model or (self._world.rejoins and self._positions.have_all_ended)
 
     def _while_meeting(self) -> list[int]:
         """Keep the speed-up up to date, and return the peers that have yet to reach this step."""
@@ -644,7 +644,12 @@ class ScriptTraining:
         return awaited if self._site is None or self.gossip.is_stopped else self._site.lagging()
 
     def _meet(self, is_needed: bool, is_likely: bool) -> None:
-        if self._meetings is not None and self._may_sync_model:
+        if self._may_sync_model and self._is_too_late_for_model:
+            try:
+                self.merge()
+            except RuntimeFault:  # which the script might catch, and save anyway
+                limits.fail(self._world, NO_MODEL)
+        elif self._meetings is not None and self._may_sync_model:
             with self._timing_peer_wait():
                 self.division.exchange_before_meeting()
                 self._meetings.sync_with_peers(is_needed, is_likely)

@@ -360,7 +360,8 @@ class Communicator:
             self._ready = True
             self.worker.on_ready()
             step = self.worker.run_progress.step_to_join_at()
-            self._send_to_training(answers.Ready(self.worker.context.clock.steps, step))
+            has_model = not self.worker.has_skipped_download
+            self._send_to_training(answers.Ready(self.worker.context.clock.steps, step, has_model))
         if self._own_model is OwnModel.AWAITED and self.worker.reductions[0].started:
             self._own_model = OwnModel.BEING_COPIED
             self._send_to_training(answers.OwnModelFixed())

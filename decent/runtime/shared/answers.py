@@ -23,6 +23,7 @@ class Ready(Answer):
 
     steps: int
     step: int
+    has_model: bool = True
 
 
 class Failure(Answer):

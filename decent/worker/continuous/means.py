@@ -578,7 +578,7 @@ class ContinuousMeans:
     def prepare_merge(self, merge: TreeAllReduce) -> None:
         """Set up the final `merge` to average whole models, or only to compare their checksums."""
         merge.report = self._report
-        if self._report is None:
+        if self._report is None and (merge.offered or self.replica.complete):
             merge.encoding = replace_fields(merge.encoding, reference=merge.vector, is_result=True)
 
     def common_pieces(self) -> Iterator[tuple[int, Array]]:

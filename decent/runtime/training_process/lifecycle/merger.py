@@ -90,7 +90,7 @@ class Merger:
         """Average the learnable parameters. Return the weight that this worker had in the mean."""
         state = self._state
         model = state.whole_model
-        saves = state.session.saves_own_model
+        saves = state.session.saves_own_model and state.session.has_model
         state.result.begin_merge(model, state.progress.step, saves)
         if state.session.joined:
             self._reporter.send_status(state="merging")

@@ -40,7 +40,7 @@ def release_resources(state: WorkerState, reporter: Reporter) -> None:
 
 def _save_unmerged_model(state: WorkerState, reporter: Reporter) -> None:
     """Save this worker's own model if the script ends without a merge."""
-    if not state.has_stepped or not state.group.is_first:
+    if not (state.has_stepped and state.session.has_model and state.group.is_first):
         return
     if state.world.stop.leave:  # the model is in the checkpoint
         return

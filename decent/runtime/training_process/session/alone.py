@@ -47,6 +47,8 @@ class Session:
     """whether this worker's own model is saved before the merge"""
     merged_weight: float | None = None
     """this worker's weight in the merge, if a communicator has decided it"""
+    has_model = True
+    """false if this worker came after the last step, and so has downloaded no model"""
     joined_at = 0
     """the run's step when this worker was ready"""
     site_share = 1.0

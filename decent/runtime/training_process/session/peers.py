@@ -213,6 +213,7 @@ class PeerSession(Session):
         ready = self._communicator.wait_for(answers.Ready, patience_s)
         steps = ready.steps
         self.joined_at = ready.step
+        self.has_model = ready.has_model
         self._began_s = self._now_s()
         self._first_step = steps
         self._shared.begin(steps)
