@@ -19,7 +19,7 @@ from stored_tables import Row, store_rows  # noqa: E402
 from decent.files.outputs import new_name  # noqa: E402
 
 PARTS = (
-    *("growing", "returning", "outliving", "joining"),
+    *("growing", "returning", "outliving", "joining", "buckets"),
     *("slow", "forty", "soak", "failures", "traces", "large"),
 )
 
@@ -41,6 +41,10 @@ def measure(part: str, traces: Sequence[Path], home: Path) -> Iterator[Row]:
         import joining
 
         yield from joining.time_all(home)
+    elif part == "buckets":
+        import buckets
+
+        yield from buckets.make_runs(home)
     elif part == "large":
         import large
 
