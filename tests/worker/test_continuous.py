@@ -597,3 +597,14 @@ def test_a_worker_that_diverges_ends_alone(value: float) -> None:
     assert np.abs(merged(c) - 1).mean() < 0.05
     assert list(c.down) == [1]
     assert "diverged" in c.down[1]
+
+
+@pytest.mark.parametrize("lost_after_s", [0.5, 1.0])
+def test_a_worker_that_returns_for_the_merge_alone_has_no_result(lost_after_s: float) -> None:
+    """Worker 0 waits in the merge, so worker 1 gives up its download. Then worker 0 dies too."""
+    end_s = STEPS * STEP_S
+    faults = [kill(1, end_s - 1), kill(2, end_s - 1), rejoin(1, end_s + 2)]
+    faults.append(kill(0, end_s + 2 + lost_after_s))
+    c = make(faults=faults, uplink_bps=4000, limits=replace(LIMITS, alone=True)).run(end_s + 60)
+    assert c.workers[1].has_skipped_download
+    assert "has lost all who had the model" in c.down[1]
