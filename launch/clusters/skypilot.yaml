@@ -1,6 +1,7 @@
 # sky jobs launch --secret DECENT_TOKEN=$(decent keygen --token) THIS FILE
 # If a node is preempted, SkyPilot replaces all, and they continue from the checkpoints in the
 # bucket. It ends the job when the command of one of them fails. For a new run, write a new file.
+# Only the bucket outlives a node, so let the script save its own files below /decent-runs too.
 # decent is not on PyPI: the nodes install it from a copy of your clone.
 name: decent
 num_nodes: {{workers}}
@@ -12,7 +13,7 @@ secrets:
   DECENT_TOKEN: null
 file_mounts:
   ~/decent-source: {{source}}
-  /decent-runs: { name: YOUR-BUCKET, mode: MOUNT_CACHED }
+  /decent-runs: { name: YOUR-BUCKET, mode: MOUNT_CACHED }  # logs need the cache
 setup: |
   set -e
   # The image's Python may be too old. uv also chooses the torch that fits the driver.
