@@ -80,6 +80,7 @@ class ContinuousMeans:
         self.recovery = Recovery(self.replica, self._on_model_downloaded)
         self.merges_coarsely = False
         """whether this worker gives the merge its own model, because much was unsent"""
+        self.loaded_at = 0  # the run's step at which the common model replaced its parameters
         self._on_joined = on_joined
         self._progress = progress
         self._wait = wait
@@ -140,6 +141,8 @@ class ContinuousMeans:
         if source is not None and not self.recovery.has_parameters:
             self._on_joined(source.steps)
         self.sender.fork_left = float(kept)
+        if not kept:
+            self.loaded_at = max(self._progress.step, self._progress.step_to_join_at())
         if kept and not self._merges_whole_models:
             self.sender.resume_final_flush()
         self._has_news = True

@@ -79,9 +79,11 @@ class ContinuousMethod(Method):
 
     @property
     def _share(self) -> float:
-        return max(
-            LEAST_WEIGHT, relative_weight(self.parts.progress, self.context.limits.weighs_by_speed)
-        )
+        progress = self.parts.progress
+        weight = relative_weight(progress, self.context.limits.weighs_by_speed)
+        if self.means.needs_mean:  # then a model that was read lacks much of the earlier steps
+            weight *= 1 - self.means.loaded_at / max(1, progress.step)
+        return max(LEAST_WEIGHT, weight)
 
     def exchanges_made(self) -> float:
         """Count each bit that was sent for a parameter as an exchange, as in gossip."""

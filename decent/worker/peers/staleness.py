@@ -75,10 +75,8 @@ class Staleness:
         """from the moment that it lacks too much, until it lacks at most one step"""
         self.lag = 0.0
         """the largest of all chunks"""
-        self.is_slower = False
-        """from the moment that it counts with fewer steps, until it has been averaged"""
-        self.lost = 0.0
-        """the steps that it was behind workers which were then lost"""
+        self.is_slower = False  # it counts with fewer steps, and has yet to be averaged
+        self.lost = 0.0  # the steps that it was behind workers which were then lost
         self.team: Callable[[], Team | None] = lambda: None
         """returns who trains this model; None if they divide their batches"""
         self.is_mixing: Callable[[], bool] = lambda: True

@@ -351,10 +351,7 @@ class News(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Work(NamedTuple):
-    """For how long a model was trained, and in how many `steps` of all its workers together.
-
-    A model that was trained for `least_ms` has worked as steadily.
-    """
+    """A model's training time, the least that it expects of others, and all its workers' steps."""
 
     trained_ms: Count
     least_ms: Count
