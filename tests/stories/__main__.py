@@ -24,7 +24,10 @@ def main() -> int:
     rules = Counter[str]()
     accepted = {}
     for story in map(draw, seeds):
-        problems, share = judge(story)
+        try:
+            problems, share = judge(story)
+        except KeyboardInterrupt:  # the stories so far are still counted
+            break
         played.update(story.kinds())
         wrong.update(story.kinds() if problems else ())
         rules.update({each.partition(":")[0] for each in problems})

@@ -10,6 +10,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from decent.worker.context import SiteLimits
+from decent.worker.parts.positions import SLACK_STEPS
 from tests.stories.bounds import Bounds, bounds_of
 from tests.stories.story import FOREVER, Story
 from tests.stories.world import REUNION_S, SPARE_STEPS, Life, World
@@ -82,6 +84,8 @@ def _latest_end_s(story: Story) -> float:
     resumes = sum(each.kind == "resume" for each in story.events)
     faults_s = sum(each.for_s + each.offline_s for each in story.events if each.for_s < FOREVER)
     transfers_s = (2 + len(story.events)) * (REUNION_S + 100 * story.bit_s * (1 + story.lossy))
+    if story.private and any(each.kind == "restart" for each in story.events):
+        faults_s += SiteLimits().missing_s  # a site that finds nobody awake ends, and is waited for
     return (1.2 + resumes) * story.steps * step_s + faults_s + transfers_s
 
 
@@ -113,10 +117,12 @@ def _slack(world: World) -> float:
         paces = [1 / story.slowness(me) for me in range(story.workers)]
         lead = 0.5 if story.divided else np.average(paces, weights=paces) - paces[-1]
         lost_s += lead * world.mixing_s
-    if story.divided and story.method == "all":  # a slow worker lags until its first part is timed
-        starts = 1 + sum(event.kind == "resume" for _, event in world.happened)
-        late_steps = story.slowness(-1) - 1 + story.spare * SPARE_STEPS
-        lost_s += starts * late_steps * story.step_s / story.workers
+    late_steps = story.slowness(-1) - 1 + story.spare * SPARE_STEPS
+    if story.divided and late_steps:
+        # A slow worker lags with an equal part until it is timed, and never makes up for that. On a
+        # resume it does so twice: from its earlier checkpoint, and when it has caught up.
+        starts = 1 + 2 * sum(event.kind == "resume" for _, event in world.happened)
+        lost_s += starts * (late_steps + SLACK_STEPS * story.spare) * story.step_s / story.workers
     return FEW + lost_s / story.step_s * world.planned / story.steps
 
 
@@ -141,6 +147,14 @@ def _has_warned(world: World) -> bool:
     return any(vars(each.worker.context.stats).get("lost_steps") for each in world.lives)
 
 
+def _has_followed_in_vain(world: World, life: Life) -> bool:
+    """Return whether a slow worker has kept up with a peer that could not hear it, and names it."""
+    unreached = vars(life.worker.context.stats).get("unreached", [])
+    return world.story.slowness(life.worker.me) > 1 and any(
+        event.kind == "one-way" and event.workers[1] in unreached for _, event in world.happened
+    )
+
+
 def _training_stays(world: World, bounds: dict[Life, Bounds]) -> Iterator[str]:
     story = world.story
     few = FEW + 1 + (world.limits.silent_s + world.mixing_s) / story.step_s
@@ -163,7 +177,8 @@ def _results_hold_training(world: World, bounds: dict[Life, Bounds]) -> Iterator
             yield f"harm: {name} ends with {total:.1f} steps, and at least {least:.1f} are due"
         if total > most:
             yield f"twice: {name} ends with {total:.1f} steps, and at most {most:.1f} are due"
-        if each.made < world.story.steps - FEW - 2 * slack and not _has_warned(world):
+        is_short = each.made < world.story.steps - FEW - 2 * slack
+        if is_short and not (_has_warned(world) or _has_followed_in_vain(world, life)):
             yield f"skipped: only {each.made} steps were made for {name}, and nobody says so"
         low = (1 - ROUGH_SHARE) * each.low - _slack_of_share(world)
         high = (1 + ROUGH_SHARE) * each.high + _slack_of_share(world)

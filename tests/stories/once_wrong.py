@@ -6,6 +6,18 @@ from tests.stories.story import Event, Story
 
 ONCE_WRONG = (
     Story(
+        10561,
+        "all",
+        2,
+        "slow",
+        34,
+        30.0,
+        divided=True,
+        lossy=True,
+        slower=3.0,
+        events=(Event("restart", (0,), 62, 289),),
+    ),
+    Story(
         1100,
         "pairs",
         5,

@@ -86,6 +86,24 @@ class Links(Network):
         return arrivals
 
 
+class Machines(Cluster):
+    """Lets workers that resume together wait for each other before they train, as real ones do."""
+
+    resumed_s = -FOREVER
+
+    def _schedule_next_step(self, worker: Worker) -> None:
+        if self.now_s == self.resumed_s:
+            self._begin_when_ready(worker)
+        else:
+            super()._schedule_next_step(worker)
+
+    def _begin_when_ready(self, worker: Worker) -> None:
+        if worker.ready:
+            super()._schedule_next_step(worker)
+        else:
+            self.at(self.now_s + 0.1, partial(self._act_if_alive, worker, self._begin_when_ready))
+
+
 @dataclass(eq=False)
 class Life:
     """What has become of one process. Amounts of training are sums of the steps' sizes."""
@@ -145,7 +163,7 @@ class World:
         self._config = configs.load(None, words)
         self._topology = self._config.make_topology()
         bits = BITS_PER_S[story.link]
-        self.values = values or (4096 if bits else 1 + DIRECTIONS)
+        self.values = values or (4096 if bits else 192)
         self._settings = self._run_settings()
         self.limits = self._settings.limits
         self._rng = np.random.default_rng(story.seed)
@@ -163,7 +181,7 @@ class World:
         self.links.broken = Counter()
         self.links.partials = defaultdict(dict)
         slowness = [*map(story.slowness, range(story.workers))]
-        self.cluster = Cluster(
+        self.cluster = Machines(
             [self._make(me) for me in range(story.workers)],
             self.links,
             learner=None if story.divided else self._step,
@@ -295,7 +313,11 @@ class World:
                     life.peak = 0.0  # its own parameters stand in for the model that it reads
                 if self.story.method == "pairs" and self.story.slowness(-1) > 1:
                     life.peak = 0.0  # its workers do not keep together, so their models differ
-                life.fall = max(life.fall, life.peak - held)
+                # A common model that has taken back its side's updates gets them again.
+                own = float(worker.slots.array[0].mean(dtype=float)) / STEP
+                has_yielded = self.story.method == "all" and worker.means.replica.breaks.yields
+                kept = max(held, own) if has_yielded and life.result is None else held
+                life.fall = max(life.fall, life.peak - kept)
                 life.ahead = max(life.ahead, held - most)
             if self._has_noticed_past(me) and cluster.now_s < self.merge_s:
                 gossip = vars(worker.exchanges)
@@ -403,6 +425,7 @@ class World:
         cluster = self.cluster
         if cluster.down or cluster.paused or self.merge_s < FOREVER:
             return
+        cluster.resumed_s = cluster.now_s
         for me, span in cluster.resume_all().items():
             self.log.append(Entry(cluster.now_s, "restore", me, span.cut))
             if self._scripts:
