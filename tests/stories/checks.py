@@ -84,8 +84,8 @@ def _latest_end_s(story: Story) -> float:
     resumes = sum(each.kind == "resume" for each in story.events)
     faults_s = sum(each.for_s + each.offline_s for each in story.events if each.for_s < FOREVER)
     transfers_s = (2 + len(story.events)) * (REUNION_S + 100 * story.bit_s * (1 + story.lossy))
-    if story.private and any(each.kind == "restart" for each in story.events):
-        faults_s += SiteLimits().missing_s  # a site that finds nobody awake ends, and is waited for
+    if story.private and story.events:
+        faults_s += SiteLimits().missing_s  # for a site that has ended without the others
     return (1.2 + resumes) * story.steps * step_s + faults_s + transfers_s
 
 
