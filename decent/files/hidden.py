@@ -266,3 +266,15 @@ def noted_paths(workers: Iterable[WorkerFolder]) -> Iterator[Path]:
             for line in {*worker.written.read_bytes().splitlines()}:
                 with suppress(ValueError, TypeError):  # a line that a full disk has cut
                     yield Path(json.loads(line))
+
+
+def sizes_before_appending(worker: WorkerFolder) -> dict[Path, int]:
+    """Return the files to which a worker's script has appended, with the sizes that they had."""
+    sizes: dict[Path, int] = {}
+    with suppress(OSError):
+        for line in worker.written.read_bytes().splitlines():
+            with suppress(ValueError):
+                match json.loads(line):
+                    case [str(path), int(size)]:
+                        sizes.setdefault(Path(path).resolve(), size)
+    return sizes

@@ -87,6 +87,13 @@ class RunFolder:
         """Return the folder of a worker, which need not exist."""
         return WorkerFolder(self.workers / str(me), me, self.live / "workers" / str(me))
 
+    def first_phase(self, me: int) -> int:
+        """Return the training in which worker `me` resumes. It can pass through those before."""
+        number = 1
+        while self.phase(number).worker(me).past.exists():
+            number += 1
+        return number
+
     def ran_elsewhere(self, me: int) -> bool:
         """Return whether worker `me` ran on another machine, so that its logs are not here."""
         own = self.worker(me)
@@ -172,12 +179,16 @@ class WorkerFolder:
         """was last changed at the first step of its script, if that has no `Gossip`"""
         self.log_copies = path / "log_copies"
         """the script's own logs, until a resumed script has made its first step"""
+        self.fetched = path / "fetched"
+        """a model that the script has saved on another machine, while it is on its way"""
+        self.past = path / "past.bin"
+        """what a script without a `Gossip` has read in a training, if another one has followed"""
 
     @property
     def of_training(self) -> list[Path]:
         """The worker's output files of one training phase: model, result, metrics and traces."""
         traces = [self.trace, self.older_trace, self.ledger, self.tape]
-        return [self.model, self.result, self.metrics, *traces]
+        return [self.model, self.result, self.metrics, self.past, *traces]
 
     @property
     def published(self) -> list[Path]:

@@ -3,7 +3,8 @@
 A *log* is a text file that the script has changed after its first step. Before that step, a script
 may empty, delete or extend its logs in any way. So the supervisor copies them before the start, and
 the worker puts them back at that step. While it catches up, its writes are hidden (see `hidden`),
-and afterwards they follow the earlier rows.
+and afterwards they follow the earlier rows. Rows that were written after its checkpoint are cut
+off, because the script will write them again.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ import os
 import re
 import shutil
 import stat
+import zlib
+from collections.abc import Iterator
 from contextlib import suppress
 from io import TextIOWrapper
 from pathlib import Path
@@ -25,6 +28,10 @@ from decent.files.worker_log import say
 
 LARGEST = 1 << 28
 """bytes from which a text file is taken for data, and not copied"""
+CHECKED = 4096
+"""The bytes before a log's end show whether it is still the same file."""
+LogEnds = dict[str, list[int]]
+"""the size of each log and a checksum, by its path from the run folder"""
 
 
 def back_up(run: Path, worker: WorkerFolder) -> None:
@@ -57,6 +64,12 @@ def _is_text(path: Path) -> bool:
         return b"\0" not in file.read(4096)
 
 
+def _checksum(path: Path, size: int) -> int:
+    with path.open("rb") as file:
+        file.seek(max(0, size - CHECKED))
+        return zlib.crc32(file.read(min(size, CHECKED)))
+
+
 class ResumedLogs:
     """Continues the logs in the process of a `worker`'s script, including those that are open."""
 
@@ -74,15 +87,51 @@ class ResumedLogs:
         with suppress(OSError):
             self._worker.first_step.touch()
 
-    def mute(self) -> None:
-        """Drop what the script writes to the logs that it has open."""
+    def ends(self) -> LogEnds:
+        """Return the ends of the files to which the script appends, or which it keeps open."""
+        paths = {*hidden.sizes_before_appending(self._worker)}
+        for file, path in self._open_logs():
+            paths.add(path)
+            with suppress(OSError):
+                file.flush()
+        ends = {}
+        for path in paths:
+            with suppress(OSError, ValueError):  # it is gone, or on another drive
+                size = path.stat().st_size
+                ends[os.path.relpath(path, self._run)] = [size, _checksum(path, size)]
+        return ends
+
+    def cut(self, ends: LogEnds) -> None:
+        """Cut the logs back to these `ends`, unless they were rewritten since."""
+        sizes = hidden.sizes_before_appending(self._worker)
+        opened = {path for _, path in self._open_logs()}
+        for name, end in ends.items():
+            path = Path(os.path.normpath(self._run / name))
+            sizes.pop(path, None)
+            with suppress(OSError, ValueError):
+                size, checksum = end
+                if (size or path in opened) and checksum == _checksum(path, size):
+                    sizes[path] = size
+        for path, size in sizes.items():
+            with suppress(OSError):
+                if path.stat().st_size > size and _is_text(path):
+                    os.truncate(path, size)
+                    if not size and path not in opened:
+                        path.unlink()  # so that the script writes its header again
+
+    def _open_logs(self) -> Iterator[tuple[TextIOWrapper, Path]]:
         for file in open_files(TextIOWrapper):
-            if isinstance(file.name, str) and not file.readable() and file not in self._muted:
+            if isinstance(file.name, str) and not file.readable():
                 path = Path(file.name).resolve()
                 is_same = path.is_file() and os.path.samestat(os.fstat(file.fileno()), path.stat())
                 if is_same and not path.is_relative_to(self._run):
-                    self._muted[file] = path
-                    _redirect(file, Path(os.devnull))
+                    yield file, path
+
+    def mute(self) -> None:
+        """Drop what the script writes to the logs that it has open."""
+        for file, path in self._open_logs():
+            self._muted[file] = path
+            _redirect(file, Path(os.devnull))
 
     def unmute(self) -> None:
         """Let the open logs go on in their real files, which must not be hidden any more."""

@@ -241,11 +241,11 @@ def read_unfinished_run(out: Path, option: str = "--resume") -> RunRecord:
             f"{option} {out}: this run has finished, so it cannot be resumed",
             remedy="its models are in the folder; start a new run to train more",
         )
-    if files.phases.is_dir():
-        number = 1 + len([*files.phases.iterdir()])
+    number = 1 + len([*files.phases.glob("*")])
+    if number > max((files.first_phase(each.me) for each in files.existing_workers()), default=1):
         raise ConfigError(
-            f"{option} {out}: the run was interrupted in training {number} of its script, and only "
-            "the first one can be resumed",
+            f"{option} {out}: the run was interrupted in training {number} of its script, which "
+            "cannot skip the earlier ones",
             remedy=f"start a new run that loads the models in {files.phase(number - 1).path}",
         )
     return read_run_file(out)
@@ -391,12 +391,14 @@ def prepare_resume(
             remedy="undo what was changed since the run began",
         )
     if workers not in (None, run.workers) and not (
-        config.can_grow and workers in range(1, config.places + 1)
+        config.can_grow
+        and workers in range(1, config.places + 1)
+        and not RunFolder(out).phases.is_dir()
     ):
         raise ConfigError(
             f"--resume {out}: this run of {run.workers} workers cannot go on with -n {workers}",
             remedy="leave out -n. Only a run with --averaging gossip and its default graph can "
-            f"change its size, to at most {PLACES}",
+            f"change its size, to at most {PLACES}, and only in its script's first training",
         )
     damaged: list[str] = []
     with folder_lock(out):  # a run that goes on replaces its checkpoints while they are read

@@ -37,7 +37,8 @@ def read_stored(
         if recent:
             spans[worker] = recent
             step = max(step, last_step)
-    return StoredCheckpoints(run, spans, step)
+    phase = min(map(RunFolder(out).first_phase, spans), default=1)
+    return StoredCheckpoints(run, spans, step, phase)
 
 
 def _recent_checkpoints(files: Checkpoints, damaged: list[str]) -> tuple[list[CheckpointSpan], int]:

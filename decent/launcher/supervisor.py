@@ -62,9 +62,7 @@ WRITE_S = 60.0
 PEERS_FAILED = "all its neighbours had failed. To let it continue alone, set merge.alone = true"
 NO_TRAINING = "its script has ended without training"
 FILES_MISSING = "Files that the script writes only in its main process may be missing here"
-NOT_RESTARTED = (
-    "It was not restarted, because that is only possible in the first training of a script"
-)
+NOT_RESTARTED = "It was not restarted, because it cannot skip the earlier trainings of its script"
 
 
 class StartStopControl:
@@ -238,6 +236,9 @@ class Supervisor:
 
         If it `rejoins`, it copies a neighbour's model, because the others are already running.
         """
+        first_phase = self._files.first_phase(process.worker)
+        if first_phase > 1:
+            process.status["phase"] = first_phase
         assignment: WorkerAssignment = {
             "me": process.worker,
             "run": self._run.name,
@@ -246,6 +247,7 @@ class Supervisor:
             "origin_s": self._origin_s,
             "span": span,
             "here": self._here,
+            "first_phase": first_phase,
             "rejoins": rejoins,
             "returns": process.restarts_left > 0,
             "limits": process.limits,
@@ -503,7 +505,7 @@ class Supervisor:
         if not reason.final and self._restart_worker(process):
             self.restarts.append(event)
         else:
-            if process.restarts_left and not reason.final and self._is_past_first_phase(process):
+            if process.restarts_left and not reason.final and self._is_in_lost_phase(process):
                 event["what"] += f". {NOT_RESTARTED}"
             self.faults.append(event)
             gone = reason.text
@@ -536,10 +538,10 @@ class Supervisor:
         rejoins = process.rejoining or self._run.rejoins_without_checkpoint(worker)
         self._start_worker(process, span, rejoins)
 
-    def _is_past_first_phase(self, process: WorkerProcess) -> bool:
-        """Return whether a worker or any of its peers has begun a second training phase."""
+    def _is_in_lost_phase(self, process: WorkerProcess) -> bool:
+        """Return whether a worker, or a peer, is in a training that it could not resume."""
         others = [process] if self._run.apart else self.processes
-        return any(each.phase > 1 for each in others)
+        return any(each.phase > self._files.first_phase(process.worker) for each in others)
 
     def _restart_worker(self, process: WorkerProcess) -> bool:
         """Restart a worker that has died; return False if that is not allowed or has no use.
@@ -552,11 +554,7 @@ class Supervisor:
         merged = self._files.merged.exists()
         merged = merged or any(each.state == "done" for each in self.processes)
         useless = merged or (span is None and self._run.workers == 1)
-        if (
-            not process.restarts_left
-            or (useless and not apart)
-            or self._is_past_first_phase(process)
-        ):
+        if not process.restarts_left or (useless and not apart) or self._is_in_lost_phase(process):
             return False
         process.restarts_left -= 1
         self.start_again(process, span)

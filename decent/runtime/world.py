@@ -69,6 +69,8 @@ class World:
     stop: StopSignalHandler = field(default_factory=StopSignalHandler)
     phase: int = 1
     """the number of the script's training to which this belongs"""
+    first_phase: int = 1
+    """the training with which this process begins; the script only passes through earlier ones"""
     phases: list[Phase] = field(default_factory=list)
     """an entry for each Gossip that was created"""
     readers: Readers = field(default_factory=Readers)
@@ -123,6 +125,11 @@ class World:
     def steps(self) -> int | None:
         """The planned number of local steps, if the configuration of a script has it."""
         return self.config.planned if self.config.script.is_set else None
+
+    @property
+    def can_resume(self) -> bool:
+        """False in a later training of a script with a Gossip, which cannot skip earlier ones."""
+        return self.phase == 1 or self.is_attached
 
     @property
     def is_training(self) -> bool:

@@ -224,7 +224,7 @@ class Worker:
             "ledger": self.ledger,
         }
         whose = {
-            "run": settings.run.partition("+")[0],
+            "run": settings.run.partition("/")[0].partition("+")[0],
             "worker": self.me,
             **self.identity,
             "slots of the dynamics": list(self.slots.system.slots),

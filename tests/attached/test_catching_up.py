@@ -23,7 +23,7 @@ OUT = Path(f"disk-{{me}}")
 OUT.mkdir(exist_ok=True)
 LAST = Path("marks/last")
 torch.manual_seed(0)
-counts = {{"loaded": 0, "computed": 0}}
+_counts = {{"loaded": 0, "computed": 0}}  # of this process; decent replays no private name
 
 class Rows(torch.utils.data.Dataset):
     def __init__(self, count):
@@ -31,7 +31,7 @@ class Rows(torch.utils.data.Dataset):
     def __len__(self):
         return len(self.x)
     def __getitem__(self, row):
-        counts["loaded"] += 1
+        _counts["loaded"] += 1
         return {{"x": self.x[row], "labels": self.x[row, 0, :1]}}
 
 class Network(nn.Module):
@@ -40,7 +40,7 @@ class Network(nn.Module):
         self.norm = nn.BatchNorm1d(1)
         self.last = nn.Linear(8, 1)
     def forward(self, x, labels):
-        counts["computed"] += 1
+        _counts["computed"] += 1
         y = self.last(self.norm(x).flatten(1))
         return {{"loss": (y - labels).square().mean(), "logits": y}}
 
@@ -55,7 +55,7 @@ def is_last(step):
     if step == {PAST} and not me:
         Path("marks/old").touch()
     if me and optimizer.state and not LAST.exists():
-        say(arrived=step, **counts)
+        say(arrived=step, **_counts)
         LAST.write_text(str(step // 10 * 10 + 60))
     if step > {PAST} and optimizer.state:
         time.sleep(0.1)
@@ -66,7 +66,7 @@ scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.95, p
 loaders = DataLoader(train_data, 32, shuffle=True), DataLoader(test_data, 32)
 opened = open(OUT / "opened.csv", "w")
 print("step,loss", file=opened, flush=True)
-step, best, stale, has_ended = 0, float("inf"), 0, False
+step, has_ended = 0, False
 while not has_ended:
     model.train()
     for batch in loaders[0]:
@@ -84,10 +84,9 @@ while not has_ended:
         print(step, loss, sep=",", file=log)
     print(step, loss, sep=",", file=opened, flush=True)
     if step == 50:
-        torch.save(step, OUT / "best.pt")
-    stale = 0 if loss < best else stale + 1
-    best = min(best, loss)
-    if me and stale == PATIENCE:
+        torch.save(me, OUT / "best.pt")
+        torch.save(Path(), OUT / "object.pt")
+    if me and step == LAST_STEP:
         break
 torch.save(model.state_dict(), OUT / "final.pt")
 """
@@ -112,7 +111,8 @@ trainer = Trainer(
 )
 trainer.train()
 tested = [each["step"] for each in trainer.state.log_history if "eval_off" in each]
-say(end=[tested, trainer.state.best_metric, stopping.early_stopping_patience_counter])
+best = Path(trainer.state.best_model_checkpoint).name
+say(end=[tested, trainer.state.best_metric, stopping.early_stopping_patience_counter, best])
 """
 LIGHTNING = """
 import lightning
@@ -160,13 +160,11 @@ def steps_in(log: Path) -> list[int]:
     return [int(row.split(",")[0]) for row in log.read_text().split() if row != "step,loss"]
 
 
-def test_a_plain_loop_changes_nothing_until_it_has_caught_up(
-    project: Project, place: RendezvousAddress
-) -> None:
+def test_a_plain_loop_gets_the_past_of_the_run(project: Project, place: RendezvousAddress) -> None:
     disk = project.folder / "disk-1"
     disk.mkdir()
     torch.save("an earlier one", disk / "best.pt")
-    first, second = join(project, place, "PATIENCE = -1" + LOOP)
+    first, second = join(project, place, "LAST_STEP = -1" + LOOP)
     (arrived,) = second.said(1, "arrived")
     assert second.said(1, "loaded")[0] < 3 * arrived  # all of them would be 38 for each step
     assert second.said(1, "computed")[0] < arrived / 2
@@ -179,12 +177,13 @@ def test_a_plain_loop_changes_nothing_until_it_has_caught_up(
         assert tests == step // 10
     assert later[-1][3] < 0.1 * theirs[10][3]
 
-    assert torch.load(disk / "best.pt") == "an earlier one"
+    assert torch.load(disk / "best.pt") == 0
+    [notice] = [each for each in second.summary["notices"] if "could not be fetched" in each]
+    assert notice.startswith("object.pt was saved while worker 1 was not in the run")
+    assert second.said(1, "epoch")[5][3] == theirs[60][3]
     assert (disk / "opened.csv").read_text().startswith("step,loss\n")
     for log in ("log.csv", "opened.csv"):
-        steps = steps_in(disk / log)
-        assert steps == [*range(steps[0], later[-1][0] + 1, 10)]
-        assert steps[0] >= PAST
+        assert steps_in(disk / log) == [*range(10, later[-1][0] + 1, 10)]
     saved = torch.load(disk / "final.pt")
     assert saved["norm.num_batches_tracked"] >= PAST
 
@@ -193,7 +192,7 @@ def test_a_plain_loop_changes_nothing_until_it_has_caught_up(
 def test_a_loop_that_stops_while_it_catches_up_fails_alone(
     project: Project, place: RendezvousAddress
 ) -> None:
-    first, second = join(project, place, "PATIENCE = 3" + LOOP, code=1)
+    first, second = join(project, place, "LAST_STEP = 40" + LOOP, code=1)
     assert "early stopping may have ended it" in second.faults[1]
     assert not (project.folder / "disk-1" / "final.pt").exists()
     assert first.said(0, "epoch")[-1][0] > PAST
@@ -201,13 +200,16 @@ def test_a_loop_that_stops_while_it_catches_up_fails_alone(
 
 @pytest.mark.long(unless=["HF"])
 @pytest.mark.parametrize(
-    ("script", "best"), [(TRAINER, "checkpoint-50"), (LIGHTNING, "step=50")], ids=["HF", "PL"]
+    ("script", "best"),
+    [(TRAINER, "*-50/model.safetensors"), (LIGHTNING, "*step=50.ckpt")],
+    ids=["HF", "PL"],
 )
-def test_a_trainer_takes_over_its_history_and_says_where_the_best_model_is(
+def test_a_trainer_takes_over_its_history_and_its_best_model(
     project: Project, place: RendezvousAddress, script: str, best: str
 ) -> None:
     first, second = join(project, place, script)
     assert second.said(1, "end") == first.said(0, "end")
     assert second.said(1, "end")[0][1] == 1
-    [notice] = [each for each in second.summary["notices"] if best in each]
-    assert "while worker 1 was not in the run" in notice
+    [theirs], [own] = (project.folder.glob(f"disk-{me}/{best}") for me in range(2))
+    assert own.read_bytes() == theirs.read_bytes()
+    assert not [each for each in second.summary["notices"] if "was not in the run" in each]

@@ -83,8 +83,7 @@ def test_a_newcomer_goes_on_with_the_rates_and_statistics_of_its_peer(kind: str)
     newcomer = Script(kind)
     for step in range(17):
         peer.step(metric=max(1.0, 10.0 - step))
-    state = peer.states.read(17)
-    state.statistics = peer.states.statistics
+    state = peer.states.complete(peer.states.read(17), with_buffers=True, with_held=False)
     received = State.decode(state.encode())
     assert received is not None
     newcomer.states.load(received, with_schedules=True)
@@ -92,18 +91,21 @@ def test_a_newcomer_goes_on_with_the_rates_and_statistics_of_its_peer(kind: str)
     assert [newcomer.step(1.0) for _ in range(15)] == [peer.step(1.0) for _ in range(15)]
 
 
-def test_a_newcomer_gets_every_saved_buffer_that_fits() -> None:
+@pytest.mark.parametrize("is_whole", [False, True])
+def test_a_newcomer_gets_every_saved_buffer(is_whole: bool) -> None:
     peer = Script("lambda")
     newcomer = Script("lambda")
     for each, value in (peer, 5), (newcomer, 0):
         each.model.register_buffer("mask", torch.full((handover.ROOM,), value))
         each.model.register_buffer("centre", torch.full((3,), float(value)))
         each.model.register_buffer("cache", torch.full((3,), value), persistent=False)
-    received = State.decode(State(statistics=peer.states.statistics).encode())
+    state = peer.states.complete(State(), with_buffers=True, with_held=False)
+    received = State.decode((state if is_whole else state.with_small_tensors()).encode())
     assert received is not None
+    assert received.lacks_tensors != is_whole
     newcomer.states.load(received, with_schedules=False)
     got = {name: int(each[0]) for name, each in newcomer.model.named_buffers(recurse=False)}
-    assert got == {"mask": 0, "centre": 5, "cache": 0}
+    assert got == {"mask": 5 * is_whole, "centre": 5, "cache": 0}
 
 
 def test_outputs_of_training_steps_stay_within_the_room(

@@ -9,6 +9,7 @@ import torch
 from real.runs import Project
 
 from attached.compare import Comparison
+from decent.runtime.attached.catching_up.past import Past
 from decent.runtime.attached.sums.passes import PassSums
 
 SIZE = 16
@@ -84,10 +85,10 @@ WHOLE = {
 }
 
 
-def figure_of(habit: str, part: int, seed: int) -> tuple[float, str]:
+def figure_of(past: Past, habit: str, part: int, seed: int) -> tuple[float, str]:
     """Return a loop's figure on a `part` of each batch, and why its batches became whole."""
     torch.manual_seed(seed)
-    sums = PassSums()
+    sums = PassSums(past)
     size = SIZE
     is_sum = habit == "a loss that is a sum"
     x = torch.randn(BATCHES, SIZE, 2)
@@ -122,10 +123,10 @@ def only_the_loop_is_own_code(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("part", [4, 8, 13])
 @pytest.mark.parametrize("habit", DIVIDED | WHOLE)
-def test_a_figure_is_that_of_whole_batches(habit: str, part: int) -> None:
+def test_a_figure_is_that_of_whole_batches(past: Past, habit: str, part: int) -> None:
     for seed in range(3):
-        figure, because = figure_of(habit, part, seed)
-        assert figure == pytest.approx(figure_of(habit, SIZE, seed)[0], rel=0.12)
+        figure, because = figure_of(past, habit, part, seed)
+        assert figure == pytest.approx(figure_of(past, habit, SIZE, seed)[0], rel=0.12)
         assert bool(because) == (habit in WHOLE), because
         assert not because or "`s` in the loop at train.py:15" in because
 

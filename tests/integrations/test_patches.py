@@ -32,6 +32,7 @@ PATCHED = {
     "torch": {
         "gc": "collect",
         "torch": "save",
+        "torch:Tensor": "item tolist numpy __float__ __int__ __bool__",
         "torch:OutOfMemoryError": "__init__",
         "torch._dynamo:OptimizedModule": "__call__",
         "torch.amp:GradScaler": "step scale update",

@@ -170,7 +170,12 @@ class _StepCallback(callbacks.EvaluationRecorder):
             **{each.state_key: each for each in trainer.early_stopping_callbacks},
             **{each.state_key: state for each, state in self._checkpoints.items()},
         }
+        framework.best_models = self._missing_best_models
         self._script.expect_new_training(framework)
+
+    def _missing_best_models(self) -> list[Path]:
+        paths = [Path(each.best_model_path) for each in self._checkpoints if each.best_model_path]
+        return [each for each in paths if not each.exists()]
 
     def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, number: int) -> None:
         training = self._script.current_training

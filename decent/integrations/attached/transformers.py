@@ -14,6 +14,7 @@ import torch
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
 
+from decent.files.run_folder import ADAPTER
 from decent.files.worker_log import say
 from decent.integrations import transformers as callbacks
 from decent.integrations.attached.accelerate import OF_TRAINERS
@@ -120,6 +121,15 @@ class _History:
         vars(self._state).update(values, best_model_checkpoint=str(best) if is_here else None)
 
 
+def _best_weights(state: Any, folder: str) -> list[Path]:
+    """Return where the weights of the best checkpoint may be, if that is not on this machine."""
+    step = getattr(state, "best_global_step", None)
+    if not step or state.best_model_checkpoint:
+        return []
+    best = Path(folder, f"{PREFIX_CHECKPOINT_DIR}-{step}").absolute()
+    return [best / "model.safetensors", best / ADAPTER]
+
+
 class _CallbackState:
     """The attributes that a `callback` exports, such as the count of early stopping."""
 
@@ -153,6 +163,7 @@ class _StepCallback(callbacks.EvaluationRecorder):
             can_skip=self._trainer.accelerator.scaler is None,  # which needs gradients
             kept={"trainer": callbacks.SavedTrainerState(state)},
             named={"trainer": _History(state, args.output_dir)},
+            best_models=partial(_best_weights, state, args.output_dir),
         )
         present = self._trainer.callback_handler.callbacks
         for place, each in enumerate(e for e in present if isinstance(e, ExportableState)):
@@ -192,6 +203,8 @@ class _StepCallback(callbacks.EvaluationRecorder):
             return
         self.gossip = training.gossip
         self._leave_out_repeated_work(control)
+        if fetched := [*filter(Path.exists, _best_weights(state, args.output_dir))]:
+            state.best_model_checkpoint = str(Path(args.output_dir, fetched[0].parent.name))
         if training.is_over:
             control.should_training_stop = True
             control.should_evaluate |= args.eval_strategy == "steps"

@@ -38,10 +38,10 @@ def check_can_still_join(now: DecisionInputs) -> None:
     """Raise ConfigError if the run has progressed too far for this machine to join."""
     if now.setup.apart:
         return
-    if any(each.phase > 1 for each in now.roster.present):
+    if any(each.phase > now.stored.phase for each in now.roster.present):
         raise ConfigError(
             "cannot rejoin: the script trains several times, and the other workers are already "
-            "past its first training",
+            "past the training in which this machine has left",
             remedy="wait for the end of the run, or start a new one",
         )
     reason = succession.why_too_late_to_join(now.roster.others, now.roster.present)

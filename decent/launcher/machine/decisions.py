@@ -259,7 +259,7 @@ class MachineLifecycle:
         own = self.own.member
         if self._is_removed():
             return "this machine was removed from the run"
-        if self.setup.apart or own.state == "merging" or own.phase > 1:
+        if self.setup.apart or own.state == "merging" or own.phase > self._now.stored.phase:
             return ""
         if self._displaced_s is not None and self._now_s > self._displaced_s + DISPLACED_S:
             self._has_place = False

@@ -19,12 +19,14 @@ Spans = Mapping[int, Sequence[tuple[int, int]]]
 class StoredCheckpoints:
     """The recent checkpoints of the workers in a run folder.
 
-    `step` is the run's step at the newest checkpoint, and `run` is the name in run.json.
+    `step` is the run's step at the newest checkpoint, and `run` is the name in run.json. They
+    belong to the script's training `phase`.
     """
 
     run: str = ""
     spans: Spans = field(default_factory=dict)
     step: int = 0
+    phase: int = 1
 
     @property
     def newest_cut(self) -> int:

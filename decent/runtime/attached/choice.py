@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from torch import nn
@@ -50,6 +51,10 @@ class FrameworkInfo:
     """objects for decent's checkpoints"""
     named: dict[str, Any] = field(default_factory=dict)
     """objects whose states a worker takes over when it catches up (see `handover`)"""
+    best_models: Callable[[], list[Path]] = list
+    """returns the files of its best model, which it does not save while it catches up"""
+    scaler: Any = None
+    """the GradScaler that was used last"""
 
 
 class SplitMode(Enum):

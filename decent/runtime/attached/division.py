@@ -55,12 +55,24 @@ class SavedTrainingState:
     whole_because: str = ""
     state: State | None = None
     """None in checkpoints before format 9, which have only the `rates`"""
+    complete: Callable[[State], State] = lambda state: state
+    """adds to `state` what only checkpoints need"""
 
     def state_dict(self) -> dict[str, Any]:
-        return vars(self) | {"state": self.state.encode() if self.state else b"-"}
+        state = self.complete(self.state) if self.state else None
+        return {
+            "rates": self.rates,
+            "whole_because": self.whole_because,
+            "state": replace(state, tensors=[]).encode() if state else b"-",
+            "tensors": state.tensors if state else [],  # which torch writes without a copy
+        }
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        vars(self).update(state, state=State.decode(state.get("state", b"")))
+    def load_state_dict(self, stored: dict[str, Any]) -> None:
+        self.rates = stored.get("rates", [])
+        self.whole_because = stored.get("whole_because", "")
+        self.state = State.decode(stored.get("state", b""))
+        if self.state is not None:
+            self.state.tensors = stored.get("tensors", [])
 
 
 class StepDivision:
@@ -286,7 +298,8 @@ class StepDivision:
             text = "it is the only worker"
         if self.choice is None:
             text = f"attached to {self._framework.name}; {text}"
-        say(f"worker {world.me}: {text}")
+        if world.folder is not None:  # or else the script only passes through an earlier training
+            say(f"worker {world.me}: {text}")
         self.choice = chosen
         self.agreement = agreement.StepAgreement(world.me)
         self._told_s = -math.inf

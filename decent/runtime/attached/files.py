@@ -19,7 +19,7 @@ import shutil
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, closing, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial, reduce, wraps
 from pathlib import Path
@@ -92,6 +92,16 @@ Call = Callable[..., Any]
 _is_translated = ContextVar("is_translated", default=False)  # within a replaced function
 
 
+@contextmanager
+def untranslated() -> Iterator[None]:
+    """Let the block see and write the real files."""
+    token = _is_translated.set(True)
+    try:
+        yield
+    finally:
+        _is_translated.reset(token)
+
+
 def _is_named_after_rank(me: int, real: Path) -> bool:
     has_number = re.search(rf"(?<![\dv.=]){me}(?!\d)", real.name) and real.parent.exists()
     has_folder = re.search(rf"(rank|worker)\D?{me}(?!\d)", str(real.parent))
@@ -112,11 +122,14 @@ class OwnFiles:
     ) -> None:
         self.on_large_write: Callable[[], None] | None = None
         """is called before a write to a large database. Without it, those are copied too"""
+        self.before_write: dict[str, Callable[[], None]] = {}
+        """what is called before the script replaces the real file with this path"""
         self._wait = wait
         self._is_main_behind = is_main_behind
         self._patience_s = PATIENCE_S
         self._is_main = False
         self._is_on = False
+        self._real_texts: set[str] | None = None  # those written so far, if texts are not hidden
         self._real_folders: set[str] = set()  # that the main process has made in repeated steps
         self._logs: set[str] = set()  # hidden files to which it has appended
         self._missing: dict[str, Path] = {}  # real path → the hidden file that could be there
@@ -130,10 +143,11 @@ class OwnFiles:
         after_import(FUNCTIONS, self._replace_functions)
         self._is_on = not is_main
 
-    def hide_writes(self, is_hidden: bool) -> None:
+    def hide_writes(self, is_hidden: bool, only_binary: bool = False) -> None:
         """Redirect the main process's file writes while it catches up."""
         if self._is_main:
             self._is_on = is_hidden
+            self._real_texts = set() if only_binary else None
             if not is_hidden:
                 self._real_folders.clear()  # they get real files now
 
@@ -171,13 +185,13 @@ class OwnFiles:
                     shutil.move(own, real)
             self.keep_missing()
 
-    def unchanged_since_catching_up(self) -> str:
-        """Put the missing files without a number in place. Name all that still date from then."""
+    def unchanged_since_catching_up(self) -> list[Path]:
+        """Put the missing files without a number in place. Return all that still date from then."""
         for real in [*self._missing]:
             if not re.search(r"\d", os.path.relpath(real)):
                 self._reveal_missing(real)
         times = self._revealed.items()
-        return ", ".join(e.name for e, ns in times if e.exists() and e.stat().st_mtime_ns == ns)
+        return [each for each, ns in times if each.exists() and each.stat().st_mtime_ns == ns]
 
     def end(self, me: int | None) -> None:
         """Stop redirecting. The supervisor deletes the redirected files.
@@ -206,9 +220,10 @@ class OwnFiles:
 
         @wraps(original, updated=())
         def replaced(*arguments: Any, **options: Any) -> Any:
-            if self._missing and not self._is_on:
-                given = arguments[position : position + 1] or [options.get(parameters[-1])]
+            if (self._missing or self.before_write) and not (self._is_on or _is_translated.get()):
+                given = arguments[position:] or [options.get(parameters[-1])]
                 self._reveal_missing(given[0])
+                self._announce_write(handle, [*given, *options.values()])
             if not self._is_on or _is_translated.get():
                 return original(*arguments, **options)
             for each in parameters[len(arguments) :]:
@@ -220,12 +235,8 @@ class OwnFiles:
             rest = [*arguments[position:]]
             if name not in ("listdir", "scandir", "readlink"):  # which answer bytes with bytes
                 rest = [os.fsdecode(each) if isinstance(each, bytes) else each for each in rest]
-            token = _is_translated.set(True)
-            try:
-                call = partial(original, *arguments[:position])
-                return handle(call, *rest, **options)
-            finally:
-                _is_translated.reset(token)
+            with untranslated():
+                return handle(partial(original, *arguments[:position]), *rest, **options)
 
         is_static = inspect.isclass(owner) and parameters[0] != "self"
         setattr(owner, name, staticmethod(replaced) if is_static else replaced)
@@ -234,6 +245,12 @@ class OwnFiles:
         for able in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
             if original in able:
                 able.add(replaced)
+
+    def _announce_write(self, handle: Call, arguments: list[Any]) -> None:
+        texts = [os.fspath(each) for each in arguments if isinstance(each, str | os.PathLike)]
+        if handle in (self._write, self._rename) or (handle == self._open and "wb" in texts):
+            for path in map(os.path.abspath, texts):
+                self.before_write.get(path, lambda: None)()
 
     # files
 
@@ -246,6 +263,9 @@ class OwnFiles:
     def _open(self, call: Call, path: Any, mode: str = "r", *more: Any, **options: Any) -> Any:
         if {*"wax+"}.isdisjoint(mode or "r"):
             return self._read(call, path, mode, *more, **options)
+        if self._real_texts is not None and "b" not in mode and isinstance(path, str | os.PathLike):
+            self._real_texts.add(os.path.abspath(path))
+            return call(path, mode, *more, **options)
         keeps = "r" in mode or ("a" in mode and not self._overlay.is_new(path))
         own = self._overlay.for_writing(path, keeps)
         if "a" in mode and self._is_main and own is not path:
@@ -300,6 +320,9 @@ class OwnFiles:
         self._forget(path)
 
     def _rename(self, call: Call, src: Any, dst: Any, **options: Any) -> None:
+        if os.path.abspath(src) in (self._real_texts or ()):
+            call(src, dst, **options)
+            return
         source = self._overlay.for_writing(src, keeps=True)
         target = self._overlay.for_writing(dst)
         if source is src and target is dst:

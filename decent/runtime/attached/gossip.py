@@ -17,6 +17,7 @@ from decent.runtime.training_process.gossip import REPORT_S, Gossip
 from decent.runtime.training_process.progress import PAUSE_S
 from decent.runtime.training_process.session import PeerSession
 from decent.runtime.training_process.site import Site
+from decent.runtime.training_process.storable import restore_random_states
 from decent.runtime.world import World
 from decent.worker.parts.positions import PeerProgress
 from decent.worker.wire.messages import Job, Part, PartStage, Slices
@@ -118,6 +119,12 @@ class AttachedGossip(Gossip):
             if found is not None:
                 found["kept"].setdefault(name, each.state_dict())
             self.keep(**{name: each})
+
+    def restore_random_numbers(self) -> None:
+        """Go on with the checkpoint's numbers. Those of several workers follow from the step."""
+        found = self._state.checkpointer.found
+        if found is not None and self.world.n == 1:
+            restore_random_states(found["random"])
 
     def take_checkpoint(self) -> None:
         """Write a checkpoint now, if that is possible."""

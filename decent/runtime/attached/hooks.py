@@ -21,6 +21,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, DistributedSampler
 
 from decent.runtime.attached import main_process
+from decent.runtime.attached.catching_up.past import observe_reads
 from decent.runtime.attached.script import ScriptObserver
 from decent.runtime.attached.step_size import note_overflow
 from decent.runtime.shared.patching import replace_attribute, wrap_attribute
@@ -53,6 +54,7 @@ def install_hooks(script: ScriptObserver) -> None:
     _observe_optimizers(script)
     _observe_losses(script)
     _observe_models(script)
+    observe_reads(script.past.on_read)
     _observe_caught_errors(script)
     _compile_for_any_batch_size(script)
     wrap_attribute(DataLoader, "__iter__", script.on_loader_pass)
@@ -147,7 +149,7 @@ def _observe_losses(script: ScriptObserver) -> None:
         return original(outputs, inputs, *more, **options)
 
     def scale(original: Any, scaler: Any, outputs: Any) -> Any:
-        script.on_loss_scaling(outputs)
+        script.on_loss_scaling(scaler, outputs)
         return original(scaler, outputs)
 
     def clip(original: Any, parameters: Any, max_norm: float, *more: Any, **options: Any) -> Any:

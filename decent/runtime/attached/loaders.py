@@ -35,6 +35,7 @@ from decent.learning.fingerprint import (
     fingerprint_of_attributes,
     fingerprint_of_file_names,
 )
+from decent.runtime.attached.catching_up.past import Past
 from decent.runtime.attached.losses.tracker import LossTracker
 from decent.runtime.attached.random_numbers import (
     TORCH,
@@ -159,7 +160,9 @@ class LoaderTracker:
         before_batch: Callable[[], None],
         on_pass_end: Callable[[bool], None],
         watches_sums: bool = False,
+        past: Past | None = None,
     ) -> None:
+        self.past = past or Past()
         self.numbers = numbers
         self.before_batch = before_batch
         self.on_pass_end = on_pass_end
@@ -231,7 +234,7 @@ class LoaderTracker:
         key = data, type(sampler), getattr(loader.batch_sampler, "batch_size", None)
         source = self._sources.get(key) or LoaderUsage(loader.dataset, LossTracker(self._loss))
         if self._watches_sums and source.sums is None:
-            source.sums = PassSums(in_order=type(sampler) is SequentialSampler)
+            source.sums = PassSums(self.past, in_order=type(sampler) is SequentialSampler)
         proxy = self._proxies.setdefault(loader, SamplerProxy())
         self._passes = [each for each in self._passes if each.is_open or each.is_pending]
         self.begun += 1
@@ -586,6 +589,7 @@ class LoaderPass:
         self._given += 1
         if self.trains:
             loaders.unsummed = self
+            loaders.past.is_on_batch = True
         self.unused += torch.is_grad_enabled()
         return batch
 

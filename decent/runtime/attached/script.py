@@ -22,18 +22,23 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 import torch
+from msgspec import structs
 from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 from torch.utils.data import DataLoader, IterableDataset
 
 from decent.errors import DecentError
 from decent.files.records import PartLimits, SpeedupEstimate
-from decent.files.run_folder import RunFolder
-from decent.files.script_logs import ResumedLogs
 from decent.files.worker_log import say
 from decent.model.changes import Snapshot
 from decent.model.kept_weights import curvature_error
 from decent.runtime.attached import limits, main_process
+from decent.runtime.attached.catching_up import earlier
+from decent.runtime.attached.catching_up.handover import State
+from decent.runtime.attached.catching_up.held_tensors import HeldTensors
+from decent.runtime.attached.catching_up.past import Past
+from decent.runtime.attached.catching_up.stages import ScriptRecord
+from decent.runtime.attached.catching_up.writes import Hidden, ScriptWrites
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode
 from decent.runtime.attached.files import OwnFiles
 from decent.runtime.attached.loaders import LoaderTracker, Start
@@ -56,8 +61,8 @@ PERSISTENT = 20
 """steps after which a further optimizer counts as part of the training"""
 WRITES_DATABASE = "the script writes to a large database, so it starts again with a copy of it"
 SAVED_MEANWHILE = (
-    "the script of worker {worker} saved {names} only while it caught up, with the model of that "
-    "time. If the best model is an earlier one, it is on the machines that trained before"
+    "{names} was saved while worker {worker} was not in the run, and could not be fetched. So its "
+    "machine has another model under that name. The true one is on the machines that trained then"
 )
 
 
@@ -76,12 +81,15 @@ class ScriptObserver:
         self.numbers = RandomNumbers(
             0 if world.is_baseline else world.me, world.is_site, world.secret
         )
+        self.past = Past(on_miss=self._follow_writes)
+        work = world.config.work
         self.loaders = LoaderTracker(
             self.numbers,
             world.config.work.loss,
             self._count_own_step,
             self._on_pass_end,
-            watches_sums=_may_divide(world) and world.config.work.batches == "auto",
+            watches_sums=work.batches == "auto" and work.data != "private",
+            past=self.past,
         )
         self.turns = LocalBarriers()
         self.files = OwnFiles(self.turns.wait_until_prepared, self._is_main_behind)
@@ -93,11 +101,13 @@ class ScriptObserver:
         self.saved_in_evaluations_s = 0.0
         """by dividing those of the latest training"""
         self._still_connected: ScriptTraining | None = None  # after its merge
-        self._are_writes_hidden = False
+        self._writes = ScriptWrites(world, self.files)
+        self._record = ScriptRecord(self.past, HeldTensors(), self._writes)
+        self._own_past: State | None = None  # of its checkpoint, until the script has got there
+        self._last_state: State | None = None  # of the latest training
+        self._is_in_earlier_training = False  # or after it, until the one that the run is in
+        self._is_unsecured = False  # whether a later training has yet to take its first checkpoint
         self._stepped_ns = 0  # the time of the latest step
-        self._logs = None
-        if world.folder is not None and is_main():
-            self._logs = ResumedLogs(world.folder, RunFolder(world.folder).worker(world.me))
         self._merged_values: Snapshot | None = None  # of the latest training
         self._gain: Gain | None = None  # likewise
         self._start_s: float | None = None  # see `SpeedupEstimate`
@@ -210,10 +220,14 @@ class ScriptObserver:
         self._start_s = time.perf_counter() - world.origin_s if is_new_run else None
         is_in_pass = self.current_training is not None and not self.loaders.has_begun_pass
         goes_on = stepping in self._past or (is_in_pass and self.loaders.is_in_pass)
+        self.past.end_step(is_last=True)
         if self.training is not None:
+            if self._has_done_this_before:
+                self.training.states.place_tensors()
             self.training.merge_without_loading(self._kinds)
         self._release_training()
         self.disconnect()
+        self._end_past(world)
         self.saved_in_evaluations_s = 0.0
         gc.collect()
         optimizers = [each for each in self._learnable if goes_on or each not in self._past]
@@ -251,17 +265,26 @@ class ScriptObserver:
         self._thread = threading.current_thread()
         loaders = self.loaders
         world = replace(world, training_data=lambda: [e.source.dataset for e in loaders.in_use])
+        last = None
+        is_resumed = len(world.phases) + 1 == world.first_phase
+        self._is_in_earlier_training = len(world.phases) + 1 < world.first_phase
+        if self._is_in_earlier_training:
+            with self._in_decent_code():
+                last = earlier.restore(world, model.outline)
+            world = earlier.without_peers(world)
         self.training = ScriptTraining(
-            world, model, optimizers, self.loaders, self.framework, first_step
+            world, model, optimizers, self.loaders, self.framework, first_step, self._record, last
         )
         self.training.division.has_privacy = world.has_privacy
         self.loaders.steps = self.training
         if is_first and "needs_rank_zero" in world.limits:
             self.training.gossip.warn(main_process.AS_FIRST)
         world.report({"changed_after_merge": 0.0})
-        if self._logs is not None and is_first:
-            self._logs.on_first_step(self.training.is_catching_up)
-        self._hide_writes(self.training.is_catching_up)
+        self._is_unsecured = len(world.phases) > world.first_phase
+        has_goal = is_resumed and self.training.catch_up.goal
+        self._own_past = self.training.division.stored.state if has_goal else None
+        if is_first:
+            self._writes.on_first_step(self.training.is_catching_up)
         atexit.register(self.on_exit)  # which so runs before `Gossip.close`
         util.Finalize(None, self.on_exit, exitpriority=0)  # if multiprocessing has started this
 
@@ -274,18 +297,39 @@ class ScriptObserver:
         has_own_graph = "topology.name" not in config.defaulted  # which one worker may cut in two
         return config.shares_progress and not (world.here or has_own_data or has_own_graph)
 
-    def _hide_writes(self, is_hidden: bool) -> None:
-        """Keep the main process's files as they are, or let the script write to them again."""
-        if self._logs is None or is_hidden == self._are_writes_hidden:
+    def _end_past(self, world: World) -> None:
+        """Store the past of the training that has ended, for a resume in the next one."""
+        if self._last_state is not None and not self._is_in_earlier_training:
+            earlier.store_state(world, structs.replace(self._last_state, past=self.past.rows))
+        self.past.forget()
+
+    def _check_earlier_training(self, has_ended: bool) -> None:
+        """Fail if the script makes more steps than in an earlier training, or `has_ended` there."""
+        is_beyond = self.training is not None and self.training.step >= self.past.known
+        if self._is_in_earlier_training and (has_ended or is_beyond):
+            limits.fail(here(), earlier.LEFT_PAST.format(number=len(here().phases)))
+
+    @property
+    def _has_done_this_before(self) -> bool:
+        """True in an earlier training, and after the last step of one that was stopped merging."""
+        training = self.training
+        is_last = training is not None and training.step == training.gossip.checkpoint_step
+        return self._is_in_earlier_training or (is_last and self.loaders.step in self.past.rows)
+
+    def _follow_writes(self) -> None:
+        """Hide the script's writes as far as its present step needs."""
+        training = self.training
+        if training is None or self._is_in_earlier_training:
             return
-        self._are_writes_hidden = is_hidden
-        if is_hidden:
-            self._logs.mute()
-            self.files.hide_writes(True)
-        else:
-            self.files.hide_writes(False)
-            self._logs.unmute()
-            self.files.keep_missing()
+        if self._has_done_this_before and not self.is_catching_up:
+            self._writes.hide(Hidden.NONE)  # so that it reads the real files again
+            self._writes.hide(Hidden.ALL)
+            return
+        own = self._own_past
+        is_behind = training.is_catching_up and not (training.is_over and self.framework.can_skip)
+        if not is_behind or training.step >= training.gossip.checkpoint_step:
+            self._writes.follow(self.past, is_behind, own.log_ends if own else None)
+            self._own_past = None
 
     @property
     def is_catching_up(self) -> bool:
@@ -314,6 +358,7 @@ class ScriptObserver:
         if self.training is not None:
             self._merged_values = self.training.merged_values
             self._gain = self.training.gain
+            self._last_state = self.training.division.stored.state
             self.training.repeated.end()
         self.training = None
         self.loaders.steps = None
@@ -365,9 +410,21 @@ class ScriptObserver:
             loss = self.loss
             self.loss = None
             self._stepped_ns = time.time_ns()
+            self.past.end_step()
+            self._record.held.on_step()
             training.after_step(loss)
-            is_stopped = training.is_over and self.framework.can_skip
-            self._hide_writes(training.is_catching_up and not is_stopped)
+            if self._is_unsecured:
+                self._is_unsecured = False
+                training.secure_later_training()
+            self._check_earlier_training(has_ended=False)
+            if not self.framework.named:  # a framework that names its states skips its tests
+                is_replaying = self.is_catching_up or self._has_done_this_before
+                self.past.begin_step(training.step, is_replaying)
+            was_hidden = self._writes.hidden is not Hidden.NONE
+            self._follow_writes()
+            if was_hidden and not training.is_catching_up and is_main():
+                self._writes.unsaved += self.framework.best_models()
+                training.catch_up.models.poll()
 
     def _count_own_step(self) -> None:
         """Count a step that the script has made without an optimizer of torch."""
@@ -376,8 +433,9 @@ class ScriptObserver:
 
     # losses
 
-    def on_loss_scaling(self, loss: Any) -> None:
+    def on_loss_scaling(self, scaler: Any, loss: Any) -> None:
         """Note a loss before a GradScaler multiplies it."""
+        self.framework.scaler = scaler
         if isinstance(loss, Tensor) and loss.numel() == 1 and self.is_observed:
             self._unscaled = loss
 
@@ -488,6 +546,10 @@ class ScriptObserver:
             return
         is_first_save = saves and not training.is_saved and training.model.has_part(module)
         if module is None or is_first_save or training.model.is_most_of_model(module):
+            if saves:
+                self.past.on_save()
+            else:
+                self._record.on_test()
             with self._in_decent_code():
                 training.load_averaged_model(saves)
 
@@ -555,7 +617,8 @@ class ScriptObserver:
                 self.training.merge(stays_connected)
             if stays_connected:
                 self._still_connected = self.training
-            self._hide_writes(False)
+            if not self._is_in_earlier_training:
+                self._writes.hide(Hidden.NONE)
             if not self.training.is_over:
                 self._release_training()
 
@@ -628,11 +691,11 @@ class ScriptObserver:
         training = self.training
         passes = self.loaders.in_use
         size, whole, *_ = passes[-1].cut if passes else (0, 0)
-        if self.repeats_quickly and len(world.phases) == 1:
+        if self.repeats_quickly:
             traceback.print_exception(error)
             cheaper = limits.after_error_in_repeat(size, whole, world.limits)
             return cheaper, limits.describe(cheaper, size)
-        if training is None:  # only the first training can be resumed
+        if training is None:
             can_restart = not world.phases
         else:
             can_restart = len(world.phases) == 1 and not training.is_merged
@@ -666,6 +729,8 @@ class ScriptObserver:
             self._count_own_step()
         if self._thread is None or has_failed or here().stop.asked or os.getpid() != self._pid:
             return
+        self._check_earlier_training(has_ended=True)
+        self.past.end_step(is_last=True)
         self.turns.announce_script_ended()
         if self.training is not None:
             try:
@@ -675,10 +740,12 @@ class ScriptObserver:
                 return
         self.compare_with_merged()
         self._report_gain()
-        if self._are_writes_hidden:  # the run has ended first
+        if self._writes.hidden is not Hidden.NONE:  # the run has ended first
             self.files.reveal_since(self._stepped_ns)
-        if (names := self.files.unchanged_since_catching_up()) and self.training is not None:
-            self.training.gossip.warn(SAVED_MEANWHILE.format(worker=here().me, names=names))
+        if self.training is not None:
+            paths = self.training.catch_up.models.missing + self.files.unchanged_since_catching_up()
+            if names := ", ".join(dict.fromkeys(each.name for each in paths)):
+                self.training.gossip.warn(SAVED_MEANWHILE.format(worker=here().me, names=names))
         self.files.end(here().me if here().asked_for_rank else None)
         if self.training is not None and self.training.has_lost_mean and is_main():
             limits.fail(here(), SAVED_BEFORE)

@@ -25,9 +25,9 @@ from decent.learning.optimizer import parameter_groups
 from decent.model.changes import Snapshot
 from decent.model.modules import unfrozen
 from decent.runtime.attached import agreement, limits
-from decent.runtime.attached.catching_up.handover import NamedStates
+from decent.runtime.attached.catching_up.handover import NamedStates, State
 from decent.runtime.attached.catching_up.repeats import RepeatedSteps
-from decent.runtime.attached.catching_up.stages import CatchUp
+from decent.runtime.attached.catching_up.stages import CatchUp, ScriptRecord
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode
 from decent.runtime.attached.division import LATE_LOADER, StepDivision
 from decent.runtime.attached.evaluation import DividedEvaluation
@@ -74,6 +74,7 @@ class ScriptTraining:
     """Trains `model` with the other workers, from the script's step `first_step` on.
 
     It is created in the first step of its `optimizers`, and returns when all workers can begin.
+    If the run has ended this training before, with the state `last`, the script only repeats it.
     """
 
     def __init__(
@@ -84,6 +85,8 @@ class ScriptTraining:
         loaders: LoaderTracker,
         framework: FrameworkInfo,
         first_step: int | None,
+        record: ScriptRecord,
+        last: State | None = None,
     ) -> None:
         self.model = model
         self.optimizers = [*optimizers]
@@ -114,15 +117,25 @@ class ScriptTraining:
         self._slice = WHOLE  # of those
         self._pass_end = 0  # the step at which the latest pass is to end, if that is known
         self._detector = RestoreDetector()
-        is_late = (world.rejoins and not world.phases) or world.me >= world.n
+        self._last = last
+        self._record = record
+        is_first = len(world.phases) + 1 == world.first_phase  # of this process
+        is_late = (world.rejoins and is_first) or world.me >= world.n
         self._join(first_step, is_late)
         self.division = StepDivision(
             self.gossip, self._chooser, model, loaders, framework, self._job
         )
         self.division.has_other_batches = self._has_other_batches
-        states = NamedStates(self.optimizers, model.modules, framework.named)
-        self._catch_up = CatchUp(self.gossip, self._chooser, self.division, states)
-        self._catch_up.begin_if_late(is_late)
+        states = self.states = NamedStates(
+            self.optimizers, model.modules, framework.named, record.held, framework.scaler
+        )
+        if len(world.phases) == 1:
+            record.held.on_first_step(states.in_use)
+        self.catch_up = CatchUp(self.gossip, self._chooser, self.division, states, record)
+        if last is None:
+            self.catch_up.begin_if_late(is_late)
+        else:
+            self.catch_up.begin_earlier_training(last)
         self.repeated = RepeatedSteps(model.learnable)
         self._step_size = StepSize(self.optimizers) if self.gossip.scales_rates else None
         self._meetings = None
@@ -212,7 +225,7 @@ class ScriptTraining:
     @property
     def is_catching_up(self) -> bool:
         """True while the script passes through steps that the run has made without it."""
-        return self._catch_up.is_active
+        return self.catch_up.is_active
 
     @property
     def skips_current_step(self) -> bool:
@@ -258,12 +271,20 @@ class ScriptTraining:
     def bounds_of_batch(self, step: int) -> BatchSlice:
         if self.split_mode is not SplitMode.BATCH:
             return WHOLE
+        if self._is_step_of_checkpoint(step):
+            return WHOLE
         if self.repeats(step):
             return NOTHING._replace(unit=self._chooser.offer.multiple)
         return self._chooser.slice_at(step)
 
     def repeats(self, step: int) -> bool:
-        return self.repeated.is_quick and step < self._catch_up.goal
+        is_early = step < self.catch_up.goal and not self._is_step_of_checkpoint(step)
+        return self.repeated.is_quick and is_early
+
+    def _is_step_of_checkpoint(self, step: int) -> bool:
+        """Return whether to compute `step` again: the script had not yet read its results."""
+        is_last = step + 1 == self.gossip.checkpoint_step == self.catch_up.goal
+        return is_last and self.is_catching_up and not self._chooser.offer.most
 
     def on_skipped_batches(self, count: int) -> None:
         if self.split_mode is SplitMode.BATCH and not self.is_merged:
@@ -280,6 +301,7 @@ class ScriptTraining:
 
     def on_pass_end(self, may_wait: bool) -> None:
         if not self._loaders.is_in_pass:
+            self._record.on_test()
             if may_wait and not (self.framework.planned or self.is_merged):
                 self._end_pass_with_sites()
             self.flush()
@@ -378,7 +400,7 @@ class ScriptTraining:
         self.gradient_factor = 1.0
         self.is_saved = False
         self.division.after_step()
-        self._catch_up.record()
+        self.catch_up.record()
         self._numbers.notice_use(self.step)
         if has_trained:
             self._has_trained = True
@@ -402,6 +424,12 @@ class ScriptTraining:
         if has_pass_ended:
             self.on_pass_end(may_wait=True)
 
+    def secure_later_training(self) -> None:
+        """Take a checkpoint at once if there are to be any, because the earlier ones are gone."""
+        runtime = self._world.config.runtime
+        if (runtime.checkpoint_every or runtime.checkpoint_s) and not self.gossip.resumed:
+            self.gossip.take_checkpoint()
+
     def _advance_without_training(self, lead: int = 0) -> None:
         step = max(self.step, self.gossip.checkpoint_step, lead)
         self.gossip.advance_without_training(step, takes_updates=not self.is_catching_up)
@@ -410,7 +438,7 @@ class ScriptTraining:
         if self._site is not None:
             self._chooser.skips_to = max(self._chooser.skips_to, self._site.lead_step)
         sources = self._loaders.training
-        self._catch_up.after_step(any(isinstance(e.dataset, IterableDataset) for e in sources))
+        self.catch_up.after_step(any(isinstance(e.dataset, IterableDataset) for e in sources))
         if not self.is_catching_up:
             self.repeated.end()
         elif not self.repeated.is_on:
@@ -659,8 +687,10 @@ class ScriptTraining:
 
     @property
     def _has_run_ended(self) -> bool:
-        if self.gossip.is_stopped or self._chooser.is_too_late or self._catch_up.is_too_late:
+        if self.gossip.is_stopped or self._chooser.is_too_late or self.catch_up.is_too_late:
             return True
+        if self._last is not None:  # a framework's early stopping has no tests to go by
+            return self.framework.can_skip and self.step >= self._last.step
         since = self._chooser.tenure.since
         return agreement.has_eldest_ended(self._world.me, since, self.step, self._positions.peers)
 
@@ -746,7 +776,7 @@ class ScriptTraining:
     def _fail_if_catching_up(self) -> None:
         """End this worker if its script ends its training too soon. The run goes on without it."""
         if self.is_catching_up and not self.is_over:
-            limits.fail(self._world, self._catch_up.describe_early_end())
+            limits.fail(self._world, self.catch_up.describe_early_end())
 
     def _merge(self, stays_connected: bool = False) -> None:
         self.is_merged = True

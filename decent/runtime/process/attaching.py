@@ -77,7 +77,7 @@ def attach(world: World) -> ScriptObserver | None:
     if world.is_baseline:
         _isolate_script_output(world)
     elif world.folder is not None:
-        log_written_files(RunFolder(world.folder).worker(world.me).written)
+        log_written_files(world.folder, RunFolder(world.folder).worker(world.me).written)
     names = names_used_with_decent(world)
     if "Gossip" in names or world.ranks > 1:
         after_import([moved_classes.OPACUS], partial(_attach_to_framework, None))
@@ -99,6 +99,7 @@ def attach(world: World) -> ScriptObserver | None:
     after_import(FRAMEWORKS, partial(_attach_to_framework, script))
     moved_classes.check_after_imports()
     may_catch_up = world.span is not None or world.rejoins or bool(world.here)
+    may_catch_up |= world.first_phase > 1
     if may_catch_up or not main_process.is_main():
         hidden = RunFolder(world.folder).worker(world.me).hidden
         script.files.begin(world.folder, hidden, main_process.is_main())

@@ -23,25 +23,33 @@ MOST = 100_000
 Note = Callable[[Any], None]
 
 
-def log_written_files(notes: Path) -> None:
-    """Append the path of each file that this process writes from now on to the file `notes`."""
+def log_written_files(run: Path, notes: Path) -> None:
+    """Append the path of each file that this process writes from now on to the file `notes`.
+
+    A log outside the folder `run` gets a second line, with the size that it had.
+    """
     try:
         descriptor = os.open(notes, os.O_WRONLY | os.O_CREAT | os.O_APPEND | NO_LINKS, 0o666)
     except OSError:
         return
     seen: set[str] = set()
+    logs: set[str] = set()
 
-    def note(name: Any) -> None:
+    def note(name: Any, appends: bool = False) -> None:
         if isinstance(name, str | bytes | os.PathLike) and len(seen) < MOST:
             with suppress(OSError):  # the script must not fail for our notes
                 path = os.path.abspath(os.fsdecode(name))
                 if path not in seen:
                     seen.add(path)
                     os.write(descriptor, f"{json.dumps(path)}\n".encode())
+                if appends and path not in logs and not path.startswith(f"{run}{os.sep}"):
+                    logs.add(path)
+                    size = os.path.getsize(path) if os.path.exists(path) else 0
+                    os.write(descriptor, f"{json.dumps([path, size])}\n".encode())
 
     def on_event(event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_CREAT):
-            note(arguments[0])
+            note(arguments[0], appends=bool(arguments[2] & os.O_APPEND))
         elif event == "os.rename":
             note(arguments[1])
             note(os.path.join(os.fsdecode(arguments[1]), "**"))  # if it is a folder

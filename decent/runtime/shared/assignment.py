@@ -21,6 +21,7 @@ class WorkerAssignment(TypedDict, total=False):
     origin_s: float
     span: CheckpointSpan | None
     here: tuple[int, ...]
+    first_phase: int
     rejoins: bool
     returns: bool
     limits: PartLimits

@@ -171,7 +171,8 @@ class Checkpointer:
         with _explaining_load_errors("the model"):
             self._model.load_state_dict(self.found["model"], strict=False)
         frozen = self._digest_frozen()
-        for name, digest in self.found.get("frozen", {}).items():
+        # Those of an earlier training are now its merged ones, which differ a little.
+        for name, digest in self.found.get("frozen", {}).items() if self._world.phase == 1 else ():
             if frozen.get(name) != digest:
                 raise ModelError(
                     f"{name} is frozen, but its values differ from those at the start of the run",
@@ -216,12 +217,14 @@ class Checkpointer:
         """
         self._progress = progress
         if self.found:
-            if not self._world.is_site or self._world.n == 1:  # peers must not see noise twice
+            world = self._world
+            has_peers_at_site = world.is_site and world.n > 1  # who must not see noise twice
+            if not (has_peers_at_site or world.is_attached):  # such a script begins at step 0
                 restore_random_states(self.found["random"])
         elif self._files and self._world.rejoins:  # only now that a newer model has arrived
             self._files.discard(0)
         self._taken_s = time.perf_counter()
-        if self._files and self._world.phase == 1:  # only the first training can be resumed
+        if self._files and self._world.can_resume:
             self._session = session
 
     def check(self, steps: int) -> None:
@@ -358,7 +361,8 @@ def _owner(
         for name, each in inventory.learnable.items()
     ]
     return {
-        "run": [world.run.partition("+")[0]],
+        "run": [world.run.partition("/")[0].partition("+")[0]],
+        "training": [world.phase],
         "worker": [world.me],
         "parameter": parameters,
         "optimizer": [type(each).__name__ for each in optimizers],

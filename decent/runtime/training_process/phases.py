@@ -38,10 +38,11 @@ def begin(world: World, number: int, workers: int) -> World:
     folder = world.folder
     if number == 1 or folder is None:
         return world
-    run = f"{world.run}/{number}"
-    world = replace(
-        world, run=run, phase=number, span=None, rejoins=world.me >= world.n, returns=False
-    )
+    world = replace(world, run=f"{world.run}/{number}", phase=number)
+    if number == world.first_phase:
+        return world
+    returns = world.returns and world.is_attached
+    world = replace(world, span=None, rejoins=world.me >= world.n, returns=returns)
     world.report({"phase": number, "state": "starting", "step": 0})
     _move_own_files(folder, world.me, number - 1)
     if workers > 1:
@@ -75,7 +76,7 @@ def _write_heartbeats(world: World, path: Path) -> None:
 def _move_own_files(folder: Path, me: int, before: int) -> None:
     """Archive this worker's files in the folder of the finished training phase `before`.
 
-    Its checkpoints are removed, because only the first phase can be resumed.
+    Its checkpoints are removed, because only the latest phase can be resumed.
     """
     files = RunFolder(folder).worker(me)
     home = RunFolder(folder).phase(before).worker(me).path

@@ -179,12 +179,15 @@ class Restore(NamedTuple):
 NOT_YET = 2**52
 
 
+MAX_ITEM_LENGTH = 256
+
+
 class Tenure(NamedTuple):
     """How long a worker has kept up, and its request for a state (see `attached.catching_up`).
 
     It has kept up with the run `since` that step; `NOT_YET` while it catches up. Then it may hold
-    the state of the step `stored`. Its latest `request` asks the worker `source` for the state of
-    the step `at`, or of a later one.
+    the state of the step `stored`. Its latest `request` asks the worker `source` for an `item` of
+    the step `at`, or of a later one, from the byte `offset` on.
     """
 
     since: Count = 0
@@ -192,6 +195,8 @@ class Tenure(NamedTuple):
     request: Count = 0
     source: Annotated[int, msgspec.Meta(ge=-1, lt=2**32)] = -1
     at: Count = 0
+    item: Annotated[str, msgspec.Meta(max_length=MAX_ITEM_LENGTH)] = ""
+    offset: Count = 0
 
 
 class Slices(NamedTuple):

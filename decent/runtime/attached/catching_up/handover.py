@@ -1,7 +1,8 @@
 """The states that a worker needs besides the model's parameters, if it has missed steps.
 
-They are the learning rates, the schedulers, the model's buffers, and what a framework names, such
-as its early stopping. They travel as MessagePack with safetensors, never as a pickle.
+They are the learning rates, the schedulers, the GradScaler, the model's buffers, the script's past
+and the tensors that it holds, and what a framework names, such as its early stopping. They travel
+as MessagePack with safetensors, never as a pickle.
 """
 
 from __future__ import annotations
@@ -21,18 +22,21 @@ import torch
 from safetensors import SafetensorError
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 
+from decent.files.script_logs import LogEnds
 from decent.learning.optimizer import parameter_groups
 from decent.model.buffers import saved_buffers
 from decent.model.memory import has_storage
+from decent.runtime.attached.catching_up.held_tensors import HeldTensors
 from decent.runtime.training_process.checkpointer import Stateful
 from decent.runtime.training_process.schedulers import find_schedulers, set_rate
 from decent.worker import memos
 
 MOST_BYTES = 1 << 26
-"""of a state, once it is decompressed"""
-ROOM = memos.ROOM * 3 // 4
-"""bytes for the buffers in a state"""
+"""A state may grow by so much when it is decompressed."""
+ROOM = memos.ROOM // 2
+"""the bytes for tensors in a state that is not complete"""
 TENSOR, TUPLE, UNKNOWN = 1, 2, 3
 """extension types of MessagePack"""
 OWN = object()
@@ -50,29 +54,52 @@ class State(msgspec.Struct, array_like=True):
     rates: list[float] = []
     schedulers: dict[str, Any] = {}
     named: dict[str, Any] = {}
-    statistics: list[tuple[str, Any]] = []
+    tensors: list[tuple[str, Any]] = []
+    """the buffers, and the tensors that the script holds, the smallest first"""
+    lacks_tensors: bool = False
+    past: dict[int, bytes] | None = None
+    """the rows of `past.Past`; None if they are private, or were not recorded"""
+    log_ends: LogEnds | None = None
+    """only in checkpoints"""
+
+    def with_small_tensors(self) -> State:
+        """Return this state with the tensors that fit into `ROOM`."""
+        count = sum(total <= ROOM for total in accumulate(e.nbytes for _, e in self.tensors))
+        lacks = count < len(self.tensors)
+        return msgspec.structs.replace(self, tensors=self.tensors[:count], lacks_tensors=lacks)
 
     def encode(self) -> bytes:
-        return zlib.compress(encode([*msgspec.structs.astuple(self)], is_strict=False), 1)
+        plain = msgspec.Raw(msgspec.msgpack.encode(self.past))  # which is quicker for many rows
+        fields = msgspec.structs.asdict(self) | {"past": plain}
+        content = encode([*fields.values()], is_strict=False)
+        return zlib.compress(content, 1 if len(content) < memos.ROOM else 0)
 
     @classmethod
     def decode(cls, content: bytes) -> State | None:
         """Return the state in `content`; None if that is empty or malformed."""
         with suppress(zlib.error, ValueError):
-            values = decode(zlib.decompressobj().decompress(content, MOST_BYTES))
+            values = decode(zlib.decompressobj().decompress(content, len(content) + MOST_BYTES))
             return msgspec.convert(values, cls)
         return None
 
 
 class NamedStates:
-    """Reads and sets the `State` of a script with these optimizers and `modules`."""
+    """Reads and sets the `State` of a script with these optimizers and `modules`.
+
+    Its `held` tensors are looked for in the calls that are under way.
+    """
 
     def __init__(
         self,
         optimizers: Sequence[Optimizer],
         modules: Sequence[nn.Module],
         named: Mapping[str, Stateful],
+        held: HeldTensors | None = None,
+        scaler: Stateful | None = None,
     ) -> None:
+        self._held = held
+        self._unplaced: list[tuple[str, Any]] = []
+        self._scalers = {} if scaler is None else {"GradScaler": scaler}
         self._optimizers = optimizers
         self._named = named
         self._modules = [*map(ref, modules)]  # the script may delete its model
@@ -85,11 +112,22 @@ class NamedStates:
         self._schedulers = {name: each for name, each in found if counts[name] == 1}
 
     @property
-    def statistics(self) -> list[tuple[str, Tensor]]:
-        """The names and values of the smallest buffers, such as running means and codebooks."""
-        buffers = sorted(self._buffers().items(), key=lambda each: each[1].nbytes)
-        totals = accumulate(each.nbytes for _, each in buffers)
-        return [each for each, total in zip(buffers, totals, strict=True) if total <= ROOM]
+    def in_use(self) -> list[Tensor]:
+        """The tensors of the modules and the optimizers."""
+        modules = [module for each in self._modules if (module := each()) is not None]
+        found = [e for module in modules for e in (*module.parameters(), *module.buffers())]
+        found += [each for group in parameter_groups(self._optimizers) for each in group["params"]]
+        states = [each.state for each in self._optimizers]
+        return found + [each for each in tree_leaves(states) if isinstance(each, Tensor)]
+
+    def complete(self, state: State, with_buffers: bool, with_held: bool) -> State:
+        """Add to `state` what would be too costly for every step."""
+        tensors = self._buffers() if with_buffers else {}
+        if with_held and self._held is not None:
+            tensors |= self._held.changed(self.in_use)
+        ordered = sorted(tensors.items(), key=lambda each: each[1].nbytes)
+        named = state.named | _states_of(self._scalers)
+        return msgspec.structs.replace(state, named=named, tensors=ordered)
 
     def _buffers(self) -> dict[str, Tensor]:
         return {
@@ -101,18 +139,24 @@ class NamedStates:
         }
 
     def read(self, step: int) -> State:
-        """Return the state without the `statistics`, which is cheap enough for every step."""
+        """Return the part of the state that is cheap enough for every step."""
         rates = [float(group["lr"] or 0) for group in parameter_groups(self._optimizers)]
         return State(step, rates, _states_of(self._schedulers), _states_of(self._named))
 
+    def place_tensors(self) -> None:
+        """Set the tensors of the latest state, as far as the script has them by now."""
+        own = self._buffers() | (self._held.find(self.in_use) if self._held else {})
+        for name, values in self._unplaced:
+            if isinstance(values, Tensor) and name in own and values.shape == own[name].shape:
+                with torch.inference_mode(own[name].is_inference()):
+                    own[name].detach().copy_(values)
+        self._unplaced = [each for each in self._unplaced if each[0] not in own]
+
     def load(self, state: State, with_schedules: bool) -> None:
         """Set the states. The schedules only fit if the script is at the step of `state`."""
-        _load_states(self._named, state.named)
-        own = self._buffers()
-        with torch.no_grad():
-            for name, values in state.statistics:
-                if isinstance(values, Tensor) and name in own and values.shape == own[name].shape:
-                    own[name].copy_(values)
+        _load_states({**self._named, **self._scalers}, state.named)
+        self._unplaced = state.tensors
+        self.place_tensors()
         if with_schedules:
             _load_states(self._schedulers, state.schedulers)
             for group, rate in zip(parameter_groups(self._optimizers), state.rates, strict=False):
@@ -165,7 +209,7 @@ def encode(value: Any, is_strict: bool = True) -> bytes:
         value = [msgspec.Raw(encode(each, is_strict)) for each in value]
     elif type(value) is dict and all(type(key) in (str, int) for key in value):
         value = {key: msgspec.Raw(encode(each, is_strict)) for key, each in value.items()}
-    elif type(value) not in (str, int, float, bool, type(None)):
+    elif type(value) not in (str, int, float, bool, type(None), msgspec.Raw):
         if is_strict:
             raise TypeError(f"cannot share a {type(value).__name__}")
         value = msgspec.msgpack.Ext(UNKNOWN, b"")

@@ -7,40 +7,44 @@ has no say then: what its script computes on the way is not the run's history. I
 2. Its script passes through the steps up to that state's, which is the *goal*.
 3. It loads the state. If the run is near, it has arrived. Otherwise it asks again.
 
-A request is a field of the worker's report, and the answer comes in memos.
+Large tensors are asked for only once, when the run is near. Saved models are fetched after the
+arrival, while the script trains.
 """
 
 from __future__ import annotations
 
+import io
 import math
-import struct
 import time
+from typing import BinaryIO, NamedTuple
 
 from msgspec.structs import replace
 
 from decent.files.worker_log import say
 from decent.runtime.attached.catching_up.handover import NamedStates, State
+from decent.runtime.attached.catching_up.held_tensors import HeldTensors
+from decent.runtime.attached.catching_up.past import Past
+from decent.runtime.attached.catching_up.saved_models import SavedModels, open_saved_model
+from decent.runtime.attached.catching_up.transfers import REQUESTS, Download, Uploads
+from decent.runtime.attached.catching_up.writes import ScriptWrites
 from decent.runtime.attached.division import POLL_S, StepDivision
+from decent.runtime.attached.files import untranslated
 from decent.runtime.attached.gossip import AttachedGossip
 from decent.runtime.shared.waiting import format_duration
-from decent.worker import memos
 from decent.worker.parts.chooser import PartChooser
 from decent.worker.parts.positions import BEHIND_S, PeerProgress
 from decent.worker.wire.messages import NOT_YET, Tenure
 
-REPEAT_S = 5.0
-"""A request is repeated after this time, once the peer has made another step."""
-REQUESTS = 4
-"""after which a worker does without the state"""
-PIECE = struct.Struct("<HH")
-"""begins each memo: its number, and how many there are"""
-FIRST_NAME = 0x5747 << 48
-"""of the memos with a state; the number of the request is added"""
+STATES = SMALL_STATE, WHOLE_STATE = "", "/"
+"""the items that are not files"""
+MAX_COPIES = 8
+MAX_PAST_BYTES = 1 << 30
+"""An item may be as large as so many copies of the model, and these bytes."""
 MEASURE_S = 0.5
 """of catching up, before its duration is estimated"""
 BEGINS = (
-    "catching up from step {step} to {goal}. Meanwhile the script's files stay as they are, and "
-    "what it prints is of the present model, not of those steps"
+    "catching up from step {step} to {goal}. The script repeats these steps without training, and "
+    "gets the results that its tests had"
 )
 NO_STATE = (
     "worker {worker} did not get the states of the schedulers and of early stopping from its "
@@ -48,9 +52,22 @@ NO_STATE = (
 )
 ENDED = (
     "the script has ended at step {step}, while it was catching up with the run at step {goal}. "
-    "Its tests do not improve meanwhile, so early stopping may have ended it. Turn that off on "
-    "this machine, or let the script load a checkpoint of its own that has its counters"
+    "If the results of its earlier tests were not recorded, early stopping may have ended it. Turn "
+    "that off on this machine, or let the script load a checkpoint of its own that has its counters"
 )
+
+
+class ScriptRecord(NamedTuple):
+    """What a script has read, holds and has written, through all its trainings."""
+
+    past: Past
+    held: HeldTensors
+    writes: ScriptWrites
+
+    def on_test(self) -> None:
+        """Note that the script has ended a pass, or evaluates its model."""
+        self.past.on_test()
+        self.held.on_test()
 
 
 class CatchUp:
@@ -62,6 +79,7 @@ class CatchUp:
         chooser: PartChooser,
         division: StepDivision,
         states: NamedStates,
+        record: ScriptRecord,
     ) -> None:
         self.is_active = False
         self.goal = 0
@@ -71,25 +89,40 @@ class CatchUp:
         self._positions = chooser.positions
         self._division = division
         self._states = states
+        self._past = record.past
+        self._writes = record.writes
         self._state: State | None = None  # to load at the goal
-        self._answered: dict[int, Tenure] = {}  # each peer's latest request
+        self._has_all_tensors = False  # or has asked for them in vain
+        self._uploads = Uploads(gossip.world.me, self._open_item)
+        self.models = SavedModels(record.writes, self._download)
         self._began = 0, 0.0  # the step and the time, after the latest wait
         self._lag = 0  # then
         self._shown_s = 0.0
         division.after_exchange = self._answer
+        division.stored.complete = self._for_checkpoint
 
     def begin_if_late(self, is_late: bool) -> None:
         """Begin at the script's first step, if the run or its checkpoint is further."""
         step = self._positions.step
         front = max(self._positions.lead if is_late else 0, self._chooser.skips_to)
         stored = self._division.stored
+        if stored.state and stored.state.past:  # also if the script has loaded a later checkpoint
+            self._past.add(stored.state.past, stored.state.step)
         if self._gossip.checkpoint_step > step:
             self._begin()
             self._aim_at(stored.state or State(self._gossip.checkpoint_step, stored.rates))
         elif front > step + 1:
             self._begin()
 
+    def begin_earlier_training(self, last: State) -> None:
+        """Begin to pass through a training that has ended with the state `last`."""
+        self.is_active = True
+        self._past.add({}, known=last.step + 1)  # what followed its last step is recorded too
+        self._aim_at(last)
+
     def _begin(self) -> None:
+        self.models.pause()
+        self._has_all_tensors = False
         self.is_active = True
         self._chooser.tenure = self._chooser.tenure._replace(since=NOT_YET)
         text = BEGINS.format(step=self._positions.step, goal=self._front)
@@ -108,7 +141,9 @@ class CatchUp:
         self._lag = self._front - self._positions.step
         if state is not None:
             self._states.load(state, with_schedules=False)
-            self._division.stored.state = replace(state, statistics=[])
+            self._division.stored.state = state
+            if state.past is not None:
+                self._past.add(state.past, state.step)
             self._chooser.tenure = self._chooser.tenure._replace(stored=state.step, source=-1)
 
     def record(self) -> None:
@@ -127,6 +162,8 @@ class CatchUp:
             self._at_goal()
         if self.is_active and time.perf_counter() > self._shown_s + MEASURE_S:
             self._show(", reading its stream again" if reads_stream else "")
+        if not self.is_active:
+            self.models.poll()
 
     def _at_goal(self) -> None:
         positions = self._positions
@@ -134,9 +171,14 @@ class CatchUp:
             self._states.load(self._state, with_schedules=True)
         self._division.exchange(at_once=True)
         is_near = self._front - positions.step <= positions.far
-        if self._state is not None and is_near and positions.step >= self._gossip.checkpoint_step:
-            self._arrive()
-        elif (state := self._ask()) is not None or self._front > positions.step:
+        is_there = is_near and positions.step >= self._gossip.checkpoint_step
+        if self._state is not None and is_there:
+            if self._state.lacks_tensors and not self._has_all_tensors:
+                self._has_all_tensors = True
+                self._aim_at(self._ask(WHOLE_STATE) or self._state)
+            else:
+                self._arrive()
+        elif (state := self._ask(SMALL_STATE)) is not None or self._front > positions.step:
             self._aim_at(state)
         else:
             self._arrive()
@@ -148,7 +190,16 @@ class CatchUp:
         self._chooser.tenure = self._chooser.tenure._replace(since=step, stored=0, source=-1)
         self._gossip.show_catching_up("")
         self._gossip.take_updates()
-        say(f"worker {self._gossip.world.me}: it has caught up at step {step}")
+        self._gossip.restore_random_numbers()
+        if self._gossip.world.folder is not None:
+            say(f"worker {self._gossip.world.me}: it has caught up at step {step}")
+
+    def _for_checkpoint(self, state: State) -> State:
+        """Complete `state`. While the script catches up, it has yet to get there."""
+        if not (self.is_active and state.tensors):
+            state = self._states.complete(state, with_buffers=False, with_held=True)
+        ends = state.log_ends if self.is_active else self._writes.log_ends()
+        return replace(state, past=self._past.rows, log_ends=ends)
 
     # the time that is left
 
@@ -198,67 +249,64 @@ class CatchUp:
         tenures = {worker: peer.part.tenure for worker, peer in peers.items() if has_state(peer)}
         return min(tenures, key=lambda k: (tenures[k].since, -tenures[k].stored, k), default=None)
 
-    def _ask(self) -> State | None:
+    def _download(self, item: str, target: BinaryIO) -> Download | None:
+        """Ask a peer for `item`. Return None if no peer can be asked."""
+        source = self._choose_source()
+        session = self._gossip.peer_session
+        if source is None or session is None or self._gossip.is_stopped:
+            return None
+        if self._gossip.world.config.has_sites and item not in STATES:  # a path is private too
+            return None
+        room = MAX_PAST_BYTES + MAX_COPIES * sum(each.nbytes for each in self._states.in_use)
+        download = Download(session, self._chooser, source, item, target, room)
+        self._division.exchange(at_once=True)
+        return download
+
+    def _ask(self, item: str) -> State | None:
         """Wait for a peer's state, of this step or a later one. Return None if none has any."""
         for _ in range(REQUESTS):
-            source = self._choose_source()
-            if source is None or self._gossip.is_stopped:
+            content = io.BytesIO()
+            if (download := self._download(item, content)) is None:
                 return None
-            tenure = self._chooser.tenure
-            step = self._positions.step
-            self._chooser.tenure = tenure._replace(
-                request=tenure.request + 1, source=source, at=step
-            )
-            state = self._wait_for_answer(source)
-            if state is not None:
-                return state
+            source = self._chooser.tenure.source
+            while download.poll() and source == self._choose_source():
+                if self._gossip.is_stopped:
+                    return None
+                self._gossip.show_catching_up(f"waiting for the state of worker {source}")
+                time.sleep(POLL_S)
+                self._gossip.poll_while_waiting()
+                self._division.exchange()
+            if download.is_complete and (state := State.decode(content.getvalue())):
+                return replace(state, log_ends=None)
         self._gossip.warn(NO_STATE.format(worker=self._gossip.world.me))
         return None
 
-    def _wait_for_answer(self, source: int) -> State | None:
-        session = self._gossip.peer_session
-        assert session is not None
-        positions = self._positions
-        name = FIRST_NAME + self._chooser.tenure.request
-        pieces: dict[int, bytes] = {}
-        asked_at = max(positions.step, positions.peers[source].step)
-        until_s = time.perf_counter() + REPEAT_S
-        self._division.exchange(at_once=True)
-        while source == self._choose_source() and not self._gossip.is_stopped:
-            if time.perf_counter() > until_s and positions.peers[source].step > asked_at + 1:
-                break
-            self._gossip.show_catching_up(f"waiting for the state of worker {source}")
-            time.sleep(POLL_S)
-            self._gossip.poll_while_waiting()
-            self._division.exchange()
-            for memo in session.take_memos():
-                if (memo.sender, memo.name) == (source, name) and len(memo.content) > PIECE.size:
-                    number, count = PIECE.unpack_from(memo.content)
-                    pieces[number] = memo.content[PIECE.size :]
-                    until_s = time.perf_counter() + REPEAT_S
-                    if len(pieces) == count:
-                        return State.decode(b"".join(pieces[k] for k in sorted(pieces)))
-        return None
-
     def _answer(self) -> None:
-        """Send the state to the peers that have asked this worker, and are not past its step."""
+        """Answer the peers that have asked this worker, and are not past its step."""
         session = self._gossip.peer_session
         state = self._division.stored.state
-        if session is None or state is None:
-            return
-        for worker, peer in self._positions.peers.items():
-            tenure = peer.part.tenure
-            is_asked = tenure.source == self._gossip.world.me
-            if not is_asked or self._answered.get(worker) == tenure or tenure.at > state.step:
-                continue
-            self._answered[worker] = tenure
-            world = self._gossip.world
-            if world.config.has_sites:  # a trainer's state has paths, and a scheduler's has losses
-                schedulers = {} if world.has_privacy else state.schedulers
-                state = replace(state, named={}, schedulers=schedulers)
-            content = replace(state, statistics=self._states.statistics).encode()
-            size = min(memos.MOST_BYTES, 2 * session.limits.chunk) - PIECE.size
-            starts = range(0, min(len(content), memos.ROOM), size)
-            for number, start in enumerate(starts):
-                piece = PIECE.pack(number, len(starts)) + content[start : start + size]
-                session.send_memo([worker], FIRST_NAME + tenure.request, piece)
+        if session is not None and state is not None:
+            requests = {worker: peer.part.tenure for worker, peer in self._positions.peers.items()}
+            self._uploads.answer(session, {k: v for k, v in requests.items() if v.at <= state.step})
+
+    def _open_item(self, request: Tenure) -> BinaryIO | None:
+        """Return what a peer has asked for. Private data leave their traces in most of it."""
+        world = self._gossip.world
+        is_private = world.config.has_sites
+        state = self._division.stored.state
+        assert state is not None
+        assert world.folder is not None
+        if request.item not in STATES:
+            with untranslated():
+                return None if is_private else open_saved_model(world.folder, request.item)
+        pending = dict(state.tensors if self.is_active and not is_private else ())
+        state = self._states.complete(state, with_buffers=True, with_held=not is_private)
+        rows = {step: row for step, row in self._past.rows.items() if step >= request.at}
+        tensors = [*(dict(state.tensors) | pending).items()]
+        state = replace(state, tensors=tensors, past=rows, log_ends=None)
+        if is_private:  # a trainer's state has paths, and a scheduler's has losses
+            schedulers = {} if world.has_privacy else state.schedulers
+            state = replace(state, named={}, schedulers=schedulers, past=None)
+        if request.item == SMALL_STATE:
+            state = state.with_small_tensors()
+        return io.BytesIO(state.encode())

@@ -14,8 +14,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from decent.runtime.attached.catching_up.past import SUMS, Past
 from decent.runtime.attached.sums.gains import PATIENCE, Batch, Gains, Kind, Scalar
-from decent.runtime.attached.sums.variables import Path, Variables
+from decent.runtime.attached.sums.variables import Path, Variables, name_of
 
 MOST_VALUES = 10_000
 """A larger array holds data or weights."""
@@ -54,47 +55,19 @@ class Sum:
         return value + added
 
 
-class ReadNumbers:
-    """Records the numbers that a script takes from tensors, for one step at a time."""
-
-    def __init__(self) -> None:
-        self._numbers = set[float]()
-        self._originals: dict[str, Any] = {}
-
-    def start(self) -> None:
-        self.stop()
-        self._numbers = set()
-        for name in ("item", "__int__", "__float__"):
-            self._originals[name] = getattr(Tensor, name)
-            setattr(Tensor, name, self._recording(self._originals[name]))
-
-    def stop(self) -> set[float] | None:
-        """Return the numbers since `start`; None if that was not called."""
-        originals, self._originals = self._originals, {}
-        for name, original in originals.items():
-            setattr(Tensor, name, original)
-        return self._numbers if originals else None
-
-    def _recording(self, read: Callable[[Tensor], Any]) -> Callable[[Tensor], Any]:
-        def record(tensor: Tensor) -> Any:
-            number = read(tensor)
-            self._numbers.add(number)
-            return number
-
-        return record
-
-
-READS = ReadNumbers()
-
-
 class PassSums:
-    """The sums that a script keeps over the passes of one loader, which may be `in_order`."""
+    """The sums that a script keeps over the passes of one loader, which may be `in_order`.
 
-    def __init__(self, in_order: bool = False) -> None:
+    The `past` has their values after each batch, because a script that catches up gets other parts.
+    """
+
+    def __init__(self, past: Past, in_order: bool = False) -> None:
         self.whole_because = ""
         """why the samples of a batch cannot be divided"""
         self.adds_batches = False
         """whether the script has to get every batch of a step"""
+        self._past = past
+        self._was_replayed = False  # the batch before
         self._in_order = in_order
         self._sums: list[Sum] = []
         self._empty = set[Path]()  # dictionaries, which get their sums with the first batch
@@ -132,7 +105,10 @@ class PassSums:
         Each has `width` values.
         """
         now_s = time.perf_counter()
-        batch = Batch(size, now_s - self._began_s, {}, READS.stop(), self._begins_pass)
+        batch = Batch(size, now_s - self._began_s, {}, self._past.numbers, self._begins_pass)
+        self._past.numbers = None
+        if self._replay():
+            return
         self._begins_pass &= self._loss is None
         self._batches += self._loss is not None
         may_show_more = size < whole or not self._was_whole or self._batches <= PATIENCE
@@ -142,18 +118,47 @@ class PassSums:
                 for each in self._sums:
                     if (value := variables[each.path]) is None:
                         continue
+                    if self._was_replayed and isinstance(value, Tensor):  # it was handed over
+                        each.before = each.measure(value)
                     before = each.before
                     each.advance(value, size / whole)
                     if each.gains.kind is Kind.UNKNOWN and may_show_more and self._loss:
                         self._observe(variables, each, float(before), batch, width)
                     if each.gains.kind is Kind.SAMPLES and size < whole and _is_number(value):
                         variables[each.path] = each.complete(value)
+                if numbers := self._plain_numbers(variables):
+                    self._past.exchange(SUMS, {name: each for name, (_, each) in numbers.items()})
             self._sums = [each for each in self._sums if each.gains.kind is not Kind.OTHER]
             if may_show_more and any(each.gains.needs_read_numbers for each in self._sums):
-                READS.start()
+                self._past.numbers = set()
+        self._was_replayed = False
         self._was_whole = size == whole
         self._loss = None
         self._began_s = now_s
+
+    def _plain_numbers(self, variables: Variables) -> dict[str, tuple[Sum, float]]:
+        values = [(each, variables[each.path]) for each in self._sums]
+        return {name_of(e.path): (e, value) for e, value in values if type(value) in (int, float)}
+
+    def _replay(self) -> bool:
+        """Give the sums their recorded values, and return whether the past has this batch."""
+        if not self._past.has_present_row:
+            return False
+        recorded = self._past.exchange(SUMS, None)
+        with closing(Variables()) as variables:
+            self._add_new_entries(variables)
+            for name, (each, _) in self._plain_numbers(variables).items():
+                if isinstance(recorded, dict) and type(recorded.get(name)) in (int, float):
+                    variables[each.path] = recorded[name]
+            for each in self._sums:
+                each.before = each.measure(variables[each.path])
+                each.owed = 0
+        self._batches = self._batches or 1
+        self._begins_pass = False
+        self._was_replayed = True
+        self._loss = None
+        self._began_s = time.perf_counter()
+        return True
 
     def _add_new_entries(self, variables: Variables) -> None:
         for path, value in variables if self._empty else ():

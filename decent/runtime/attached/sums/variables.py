@@ -78,6 +78,11 @@ class Variables:
         return self._read[code]
 
 
+def name_of(path: Path) -> str:
+    """Return a name that a variable has in every process."""
+    return ".".join(map(str, (path[0].co_name, *path[1:])))
+
+
 @cache
 def _is_own_file(name: str) -> bool:
     return not name.startswith("<frozen") and package_of_file(os.path.abspath(name)) is None

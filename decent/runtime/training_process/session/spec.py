@@ -65,7 +65,7 @@ def communicator_spec(
         and config.shares_progress_with(method.names["averaging"]),
         lr_power=lr_power,
         first_step=world.first_step,
-        checkpoint_every=runtime.checkpoint_every if world.phase == 1 else 0,
+        checkpoint_every=runtime.checkpoint_every if world.can_resume else 0,
     )
     wait = 0.0 if runtime.record or world.ranks > 1 else method.config.wait
     limits = replace(settings.limits, wait=wait, keeps_ratio=method.config.keeps_ratio)

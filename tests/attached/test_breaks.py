@@ -1,0 +1,212 @@
+"""A break leaves the best model, the history and the log of a script as they are without it."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import runpy
+from collections.abc import Iterator
+from contextlib import chdir, contextmanager
+from pathlib import Path
+from tempfile import mkdtemp
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import HealthCheck, Phase, assume, example, given, settings
+from hypothesis import strategies as st
+from real.runs import Command, Project, wait_until
+
+from attached.breaks import BATCHES, EPOCHS, LATER_EPOCH, Habits, habits
+from decent.launcher.rendezvous import RendezvousAddress
+
+pytestmark = pytest.mark.real
+CHECKPOINT_EVERY = 6
+LAST_BREAK = BATCHES * 9
+"""No script stops early before this step."""
+NOISE = 0.1
+"""Two runs without a break differ by less in their best test loss."""
+examples = settings(
+    max_examples=int(os.environ.get("DECENT_BREAKS", "6")),
+    phases=[Phase.explicit, Phase.generate],
+    suppress_health_check=[HealthCheck.function_scoped_fixture],
+)
+
+
+@contextmanager
+def new_project(parent: Path, ways: Habits) -> Iterator[Project]:
+    project = Project(Path(mkdtemp(dir=parent)))
+    project.write(ways.script())
+    try:
+        yield project
+    finally:
+        project.close()
+
+
+def rows_in(text: str) -> dict[int, str]:
+    return {int(epoch): row for row, epoch in re.findall(r"^row ((\d+),.*)$", text, re.MULTILINE)}
+
+
+def run_alone(project: Project) -> dict[str, Any]:
+    folder = project.folder / "alone"
+    folder.mkdir()
+    with chdir(folder), torch.random.fork_rng():
+        runpy.run_path(str(project.folder / "train.py"))
+    result: dict[str, Any] = json.loads((folder / "result.json").read_text())
+    return result
+
+
+def check_past(project: Project, disk: Path, true_rows: dict[int, str]) -> None:
+    """Check the script's files on `disk` against the rows that it printed before the break."""
+    result = json.loads((disk / "result.json").read_text())
+    history = result["history"]
+    header, *rows = (disk / "log.csv").read_text().split()
+    assert header == "epoch,train,test"
+    assert [int(row.split(",")[0]) for row in rows] == [*range(1, len(history) + 1)]
+    assert [row.split(",")[2] for row in rows] == [f"{each:.4f}" for each in history]
+    assert {epoch: rows[epoch - 1] for epoch in true_rows} == true_rows
+    assert result["best"] == pytest.approx(min(history))
+    assert result["loss"] == pytest.approx(min(history), abs=1e-5)
+    alone = run_alone(project)
+    assert result["loss"] == pytest.approx(alone["loss"], abs=NOISE)
+    assert len(history) > LAST_BREAK // BATCHES
+
+
+def wait_for_break(project: Project, log: Path, command: Command) -> None:
+    def has_reached_it() -> bool:
+        assert command.process.poll() is None, project.describe()
+        return log.exists() and "has reached the break" in log.read_text()
+
+    wait_until(has_reached_it, project.describe)
+
+
+def break_and_resume(project: Project, workers: int, step: int, is_killed: bool) -> int:
+    """Stop a run after `step`, and resume it. Return the last epoch that its checkpoint has."""
+    stop = project.folder / "marks" / f"stop-{step}"
+    stop.touch()
+    every = ["--checkpoint-every", str(CHECKPOINT_EVERY)] if is_killed else []
+    command = project.start("launch", "-n", str(workers), *every, "-o", "run", "train.py")
+    wait_for_break(project, project.run.files.worker(0).log, command)
+    if is_killed:
+        kept = project.run.files.worker
+        wait_until(
+            lambda: all(any(kept(me).checkpoints.glob("*.pt.*")) for me in range(workers)),
+            project.describe,
+        )
+        command.kill()
+    else:
+        command.press_ctrl_c()
+    stop.unlink()
+    if not is_killed:
+        project.check_exit(command, 130)
+    before = project.run.log(0)
+    earlier_steps = (LATER_EPOCH - 1) * BATCHES if project.run.files.phases.exists() else 0
+    project.check_exit(project.start("launch", "--resume", "run"), 0)
+    [goal, *_] = re.findall(r"catching up from step 0 to (\d+)", project.run.log(0))
+    last_epoch = (earlier_steps + int(goal) - 1) // BATCHES
+    true_rows = {epoch: row for epoch, row in rows_in(before).items() if epoch <= last_epoch}
+    check_past(project, project.folder, true_rows)
+    if workers == 1:  # whose training loss is not that of a part
+        own, alone = (
+            np.loadtxt(each / "log.csv", delimiter=",", skiprows=1)[: LAST_BREAK // BATCHES, 1]
+            for each in (project.folder, project.folder / "alone")
+        )
+        assert own == pytest.approx(alone, abs=NOISE / 2)
+    return last_epoch
+
+
+def replace_machine(project: Project, place: RendezvousAddress, step: int) -> None:
+    """Let a machine join after `step`, and lose the first one once the newcomer has the past."""
+    disks = [Project(Path(mkdtemp(dir=project.folder))) for _ in range(2)]
+    words = "worker", "--rendezvous", str(place), "--averaging", "gossip", "-o", "run"
+    words += (str(project.folder / "train.py"),)
+    stop = disks[0].folder / "marks" / f"stop-{step}"
+    stop.touch()
+    try:
+        first = disks[0].start(*words)
+        wait_for_break(disks[0], disks[0].run.files.worker(0).log, first)
+        second = disks[1].start(*words)
+        own = disks[1].run.files.worker(1)
+        wait_until(
+            lambda: own.log.exists() and "catching up" in own.log.read_text(), disks[1].describe
+        )
+        for each in disks:
+            each.mark("slow")
+        stop.unlink()
+        wait_until(lambda: "has caught up" in own.log.read_text(), disks[1].describe)
+        arrived = len(rows_in(own.log.read_text()))
+        wait_until(lambda: len(rows_in(own.log.read_text())) > arrived + 2, disks[1].describe)
+        first.kill()
+        (disks[1].folder / "marks" / "slow").unlink()
+        disks[1].check_exit(second, 0)
+    finally:
+        for each in disks:
+            each.close()
+    true_rows = rows_in(disks[0].run.log(0))
+    check_past(project, disks[1].folder, {k: v for k, v in true_rows.items() if k <= arrived})
+
+
+@pytest.mark.parametrize(
+    ("ways", "workers", "step", "is_killed"),
+    [
+        (Habits("tensor", "state in memory", "kept open", "unfreezing", 7), 2, 34, False),
+        (Habits("numpy", "copied file", "appended", "nothing", 7), 1, 35, True),
+    ],
+    ids=["Ctrl-C", "kill"],
+)
+def test_a_resumed_script_has_its_past(
+    tmp_path: Path, ways: Habits, workers: int, step: int, is_killed: bool
+) -> None:
+    with new_project(tmp_path, ways) as project:
+        assert break_and_resume(project, workers, step, is_killed) >= 6
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_killed", [False, True], ids=["Ctrl-C", "kill"])
+@pytest.mark.timeout(0)  # each wait has its own limit
+@examples
+@given(habits(), st.integers(1, 2), st.sampled_from(range(1, LAST_BREAK)))
+@example(Habits("tensor", later="unfreezing"), 2, (LATER_EPOCH - 1) * BATCHES)
+def test_any_script_resumes_after_any_step(
+    tmp_path: Path,
+    is_killed: bool,
+    ways: Habits,
+    workers: int,
+    step: int,
+) -> None:
+    assume(step > CHECKPOINT_EVERY or not is_killed)  # before that, the run starts over
+    with new_project(tmp_path, ways) as project:
+        break_and_resume(project, workers, step, is_killed)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(0)  # each wait has its own limit
+@examples
+@given(habits(later=("nothing",)), st.sampled_from(range(2, LAST_BREAK - 2 * BATCHES)))
+@example(Habits("tensor", "model in memory", width=60_000), 26)  # too large for one answer
+@example(Habits("item", "file", width=60_000), 26)
+def test_any_script_goes_on_at_a_new_machine(
+    tmp_path: Path, place: RendezvousAddress, ways: Habits, step: int
+) -> None:
+    with new_project(tmp_path, ways._replace(patience=EPOCHS)) as project:
+        replace_machine(project, place, step)
+
+
+def test_a_script_without_its_past_may_not_replace_its_best_model(tmp_path: Path) -> None:
+    with new_project(tmp_path, Habits("unrecorded")) as project:
+        stop = project.folder / "marks" / "stop-14"
+        stop.touch()
+        command = project.start("launch", "-n", "1", "-o", "run", "train.py")
+        wait_for_break(project, project.run.files.worker(0).log, command)
+        command.press_ctrl_c()
+        stop.unlink()
+        project.check_exit(command, 130)
+        best = project.folder / "best.pt"
+        before = best.read_bytes()
+        project.check_exit(project.start("launch", "--resume", "run"), 1)
+        assert f"would replace {best} with a model that may be worse" in project.run.faults[0]
+        assert best.read_bytes() == before
+        best.rename(project.folder / "earlier.pt")
+        project.check_exit(project.start("launch", "--resume", "run"), 0)
