@@ -210,3 +210,90 @@ def test_a_script_without_its_past_may_not_replace_its_best_model(tmp_path: Path
         assert best.read_bytes() == before
         best.rename(project.folder / "earlier.pt")
         project.check_exit(project.start("launch", "--resume", "run"), 0)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("lost", "options"),
+    [([0, 1], []), ([0], []), ([0], ["--private"])],
+    ids=["both", "one", "a site"],
+)
+def test_machines_go_on_in_a_later_training(
+    tmp_path: Path, place: RendezvousAddress, lost: list[int], options: list[str]
+) -> None:
+    with new_project(tmp_path, Habits(later="new optimizer")) as project:
+        disks = [Project(Path(mkdtemp(dir=project.folder))) for _ in range(2)]
+        words = "worker", "--rendezvous", str(place), "-n", "2", "--checkpoint-every", "4"
+        words += *options, "-o", "run", str(project.folder / "train.py")
+        try:
+            commands = []
+            for me, disk in enumerate(disks):
+                disk.mark("stop-26")
+                commands.append(disk.start(*words))
+                wait_until(disk.run.files.worker(me).path.exists, disk.describe)
+            for me in range(2):
+                wait_for_break(disks[me], disks[me].run.files.worker(me).log, commands[me])
+            true_rows = rows_in(disks[0].run.log(0))
+            for me in lost:
+                commands[me].kill()
+            for me in lost:
+                commands[me] = disks[me].start(*words)
+            log = disks[0].run.files.worker(0).log
+            wait_until(lambda: "catching up" in log.read_text(), disks[0].describe)
+            for disk in disks:
+                (disk.folder / "marks" / "stop-26").unlink()
+            for disk, command in zip(disks, commands, strict=True):
+                disk.check_exit(command, 0)
+        finally:
+            for disk in disks:
+                disk.close()
+        assert disks[0].run.summary["merged_among"] == [0, 1]
+        check_past(project, disks[0].folder, {epoch: true_rows[epoch] for epoch in range(1, 5)})
+
+
+TWO_FITS = """
+import json, os, time, torch
+from transformers import Trainer, TrainerCallback, TrainingArguments
+
+class Network(torch.nn.Linear):
+    def forward(self, x, labels):
+        return {"loss": (super().forward(x) - labels).square().mean()}
+
+class Break(TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        is_break = args.output_dir == "second" and state.global_step == 9
+        while is_break and os.path.exists("marks/stop"):
+            print("has reached the break", flush=True)
+            time.sleep(0.1)
+        control.should_training_stop |= len(state.log_history) > 3 and args.output_dir == "first"
+
+torch.manual_seed(0)
+rows = [{"x": x, "labels": x[:1]} for x in torch.randn(320, 4)]
+result = {}
+for name in ("first", "second"):
+    arguments = TrainingArguments(
+        name, max_steps=60, learning_rate=0.05, logging_steps=10, disable_tqdm=True, use_cpu=True
+    )
+    trainer = Trainer(Network(4, 1), arguments, train_dataset=rows, callbacks=[Break()])
+    trainer.train()
+    logged = [each["loss"] for each in trainer.state.log_history if "loss" in each]
+    result[name] = [logged, trainer.model.weight[0, 0].item()]
+    print("said", json.dumps({name: result[name]}), flush=True)
+"""
+
+
+@pytest.mark.long
+def test_a_trainer_passes_through_its_earlier_training(project: Project) -> None:
+    project.write(TWO_FITS)
+    project.mark("stop")
+    command = project.start("launch", "-n", "2", "-o", "run", "train.py")
+    wait_for_break(project, project.run.files.worker(0).log, command)
+    command.press_ctrl_c()
+    (project.folder / "marks" / "stop").unlink()
+    project.check_exit(command, 130)
+    project.check_exit(project.start("launch", "--resume", "run"), 0)
+    before, after = project.run.said(0, "first")
+    assert after == before
+    [(losses, weight)] = project.run.said(0, "second")
+    assert len(losses) == 6
+    assert weight == pytest.approx(1, abs=0.1)

@@ -120,6 +120,12 @@ class AttachedGossip(Gossip):
                 found["kept"].setdefault(name, each.state_dict())
             self.keep(**{name: each})
 
+    def take_unused_checkpoint(self) -> dict[str, Any]:
+        """Return the kept states in the checkpoint that a peer's model has replaced, if any."""
+        kept = self._state.checkpointer.unused
+        self._state.checkpointer.unused = {}
+        return kept
+
     def restore_random_numbers(self) -> None:
         """Go on with the checkpoint's numbers. Those of several workers follow from the step."""
         found = self._state.checkpointer.found

@@ -103,7 +103,6 @@ class ScriptObserver:
         self._still_connected: ScriptTraining | None = None  # after its merge
         self._writes = ScriptWrites(world, self.files)
         self._record = ScriptRecord(self.past, HeldTensors(), self._writes)
-        self._own_past: State | None = None  # of its checkpoint, until the script has got there
         self._last_state: State | None = None  # of the latest training
         self._is_in_earlier_training = False  # or after it, until the one that the run is in
         self._is_unsecured = False  # whether a later training has yet to take its first checkpoint
@@ -266,7 +265,6 @@ class ScriptObserver:
         loaders = self.loaders
         world = replace(world, training_data=lambda: [e.source.dataset for e in loaders.in_use])
         last = None
-        is_resumed = len(world.phases) + 1 == world.first_phase
         self._is_in_earlier_training = len(world.phases) + 1 < world.first_phase
         if self._is_in_earlier_training:
             with self._in_decent_code():
@@ -281,8 +279,6 @@ class ScriptObserver:
             self.training.gossip.warn(main_process.AS_FIRST)
         world.report({"changed_after_merge": 0.0})
         self._is_unsecured = len(world.phases) > world.first_phase
-        has_goal = is_resumed and self.training.catch_up.goal
-        self._own_past = self.training.division.stored.state if has_goal else None
         if is_first:
             self._writes.on_first_step(self.training.is_catching_up)
         atexit.register(self.on_exit)  # which so runs before `Gossip.close`
@@ -325,11 +321,8 @@ class ScriptObserver:
             self._writes.hide(Hidden.NONE)  # so that it reads the real files again
             self._writes.hide(Hidden.ALL)
             return
-        own = self._own_past
         is_behind = training.is_catching_up and not (training.is_over and self.framework.can_skip)
-        if not is_behind or training.step >= training.gossip.checkpoint_step:
-            self._writes.follow(self.past, is_behind, own.log_ends if own else None)
-            self._own_past = None
+        self._writes.follow(self.past, training.step, is_behind)
 
     @property
     def is_catching_up(self) -> bool:

@@ -14,7 +14,7 @@ import math
 import statistics
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from itertools import zip_longest
 from operator import itemgetter
@@ -128,10 +128,15 @@ class Checkpointer:
             self._files = Checkpoints(world.folder, world.me, workers)
             metrics = RunFolder(world.folder).worker(world.me).metrics
         self.found: TrainingState | None = None
+        self.unused: dict[str, Any] = {}
+        """the kept states of the newest checkpoint, if this process takes a peer's model instead"""
         if self._files and world.span is not None:
             self.found = _read_checkpoint(self._files, world.span)
             self._check_owner(self._files, self.found["whose"])
             self._files.discard(self._span.cut)
+        elif self._files and world.rejoins and world.is_attached and (span := self._files.newest()):
+            with suppress(DamagedFile):
+                self.unused = _read_checkpoint(self._files, span)["kept"]
 
         self.steps = 0
         """local steps at the latest checkpoint"""

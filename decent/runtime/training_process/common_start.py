@@ -103,6 +103,8 @@ def compare_with_first_worker(
     is_script = world.config.script.is_set
     if world.span is not None or not (is_script or inventory.stored_once.unchanged()):
         return InitialModelComparison()
+    if world.rejoins and world.phase > 1:  # machines pass on only the first training's description
+        return InitialModelComparison()
     assert world.folder is not None
     path = RunFolder(world.folder).worker(0).first_model
     own_model = buffers.describe_tensors(model, world.config.merge)

@@ -27,9 +27,9 @@ from decent.runtime.attached.catching_up.past import Past
 from decent.runtime.attached.catching_up.saved_models import SavedModels, open_saved_model
 from decent.runtime.attached.catching_up.transfers import REQUESTS, Download, Uploads
 from decent.runtime.attached.catching_up.writes import ScriptWrites
-from decent.runtime.attached.division import POLL_S, StepDivision
+from decent.runtime.attached.division import POLL_S, SavedTrainingState, StepDivision
 from decent.runtime.attached.files import untranslated
-from decent.runtime.attached.gossip import AttachedGossip
+from decent.runtime.attached.gossip import KEPT, AttachedGossip
 from decent.runtime.shared.waiting import format_duration
 from decent.worker.parts.chooser import PartChooser
 from decent.worker.parts.positions import BEHIND_S, PeerProgress
@@ -113,6 +113,17 @@ class CatchUp:
             self._aim_at(stored.state or State(self._gossip.checkpoint_step, stored.rates))
         elif front > step + 1:
             self._begin()
+            former = self._former_state()
+            if former is not None and step < former.step <= front:
+                self._aim_at(replace(former, lacks_tensors=True))
+        if self._state is not None:
+            self._writes.expect_checkpoint(self._state.step, self._state.log_ends)
+
+    def _former_state(self) -> State | None:
+        """Return the state in the checkpoint of a worker that has taken a peer's model instead."""
+        stored = SavedTrainingState()
+        stored.load_state_dict(self._gossip.take_unused_checkpoint().get(KEPT, {}))
+        return stored.state
 
     def begin_earlier_training(self, last: State) -> None:
         """Begin to pass through a training that has ended with the state `last`."""
@@ -140,7 +151,8 @@ class CatchUp:
         self._began = self._positions.step, time.perf_counter()
         self._lag = self._front - self._positions.step
         if state is not None:
-            self._states.load(state, with_schedules=False)
+            if self._gossip.world.folder is not None:  # an earlier training must not see its end
+                self._states.load(state, with_schedules=False)
             self._division.stored.state = state
             if state.past is not None:
                 self._past.add(state.past, state.step)

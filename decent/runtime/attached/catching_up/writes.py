@@ -52,6 +52,8 @@ class ScriptWrites:
         self._folder = RunFolder(world.folder).worker(world.me)
         self._logs = ResumedLogs(world.folder, self._folder) if is_main() else None
         self._is_in_own_past = False  # before the step of its checkpoint
+        self._own_step = 0
+        self._own_ends: LogEnds | None = None
         self._has_later_rows = False  # in its logs, which no checkpoint tells apart
 
     def on_first_step(self, is_catching_up: bool) -> None:
@@ -62,20 +64,27 @@ class ScriptWrites:
             self._logs.on_first_step(is_catching_up)
         self.hide(Hidden.ALL if is_catching_up else Hidden.NONE)
 
+    def expect_checkpoint(self, step: int, ends: LogEnds | None) -> None:
+        """Note the step of the script's own checkpoint, and the `ends` of its logs there."""
+        self._own_step = step
+        self._own_ends = ends
+
     def log_ends(self) -> LogEnds | None:
         """Return where the logs end now, for a checkpoint."""
-        is_current = self._logs is not None and self.hidden is Hidden.NONE
-        return self._logs.ends() if self._logs and is_current else None
+        return self._logs.ends() if self._logs and self.hidden is Hidden.NONE else None
 
-    def follow(self, past: Past, is_behind: bool, ends: LogEnds | None) -> None:
-        """Adjust to a script that has reached its checkpoint, with these `ends` of its logs."""
+    def follow(self, past: Past, step: int, is_behind: bool) -> None:
+        """Hide what a script at `step` needs hidden, if it still `is_behind` the run."""
         is_true = past.has_present_row and not past.has_missed
+        if self._is_in_own_past and is_behind and step < self._own_step:
+            return
         if self._is_in_own_past:
             self._protect_models(past)
             self.hide(Hidden.NONE)
             self._is_in_own_past = False
-            if self._logs is not None and ends is not None and (is_true or not is_behind):
-                self._logs.cut(ends)
+            is_rewritten = is_true or not is_behind  # all that has followed the checkpoint
+            if self._logs is not None and self._own_ends is not None and is_rewritten:
+                self._logs.cut(self._own_ends)
                 self._has_later_rows = False
         if not is_behind:
             self._has_later_rows = False
