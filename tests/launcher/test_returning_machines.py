@@ -24,7 +24,7 @@ def test_two_that_resume_together_meet_and_keep_their_logs(
     """The logs are lost with the machines, as on a mounted bucket."""
     options = f"{METHODS[method]} --min-workers 1 --checkpoint-every 5"
     for machine in pair:
-        machine.start(options, AT="step 18", DO="sleep 600")
+        machine.start(options, AT="step 18", DO="while kill -0 $PPID; do sleep 0.1; done")
     until(lambda: all(machine.count(18) for machine in pair))
     for machine in pair:
         machine.kill()
