@@ -92,20 +92,21 @@ def save_logs(worker: WorkerFolder, *logs: Path) -> None:
     for log in filter(Path.exists, logs):
         with warn_on_os_error(f"copy {log}"):
             worker.saved_logs.mkdir(exist_ok=True)
-            _copy_log(log, worker.saved_logs / log.name)
+            copy_log(log, worker.saved_logs / log.name)
 
 
 def restore_logs(run: Path) -> None:
     """Put back the logs that are missing, or are older than their copies and lack lines."""
     for worker in RunFolder(run).existing_workers():
-        for copy in worker.saved_logs.glob("*"):
+        for copy in worker.saved_logs.glob("*.*"):  # `script_logs` has a folder there
             log = worker.path / copy.name
             is_newer = log.exists() and log.stat().st_mtime > copy.stat().st_mtime
             if not (is_newer or _continues(log, copy)):
-                _copy_log(copy, log)
+                copy_log(copy, log)
 
 
-def _copy_log(source: Path, target: Path) -> None:
+def copy_log(source: Path, target: Path) -> None:
+    """Let `target` have the rows of `source`, by appending if that is enough."""
     if any(each.is_symlink() for each in (source, source.parent, target, target.parent)):
         return  # the folder may come from anyone, and a link may lead to any file
     with source.open("rb") as old, target.open("ab" if _continues(source, target) else "wb") as new:

@@ -146,7 +146,7 @@ class WorkerFolder:
         self.finish = path / "finish"
         """exists if it was asked to end the training of all workers"""
         self.checkpoints = path / "checkpoints"
-        """with `--checkpoint-every`, and between machines until the merge"""
+        """with `--checkpoint-every`, and between machines, where the newest one stays"""
         self.checkpoint_list = live / "checkpoints.json"
         """a list of them, for other machines"""
         self.endpoint = live / "endpoint.json"

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from decent.files import hidden
+from decent.files.copies import copy_log
 from decent.files.run_folder import WorkerFolder
 from decent.files.worker_log import say
 
@@ -94,6 +95,8 @@ class ResumedLogs:
             paths.add(path)
             with suppress(OSError):
                 file.flush()
+                self._copy_of(path).parent.mkdir(parents=True, exist_ok=True)
+                copy_log(path, self._copy_of(path))  # a bucket does not get an open file
         ends = {}
         for path in paths:
             with suppress(OSError, ValueError):  # it is gone, or on another drive
@@ -102,9 +105,13 @@ class ResumedLogs:
         return ends
 
     def cut(self, ends: LogEnds) -> None:
-        """Cut the logs back to these `ends`, unless they were rewritten since."""
+        """Let the logs have these `ends` again, unless they were rewritten since."""
         sizes = hidden.sizes_before_appending(self._worker)
         opened = {path for _, path in self._open_logs()}
+        for path in opened:
+            with suppress(OSError):
+                if self._copy_of(path).stat().st_size > path.stat().st_size:
+                    copy_log(self._copy_of(path), path)
         for name, end in ends.items():
             path = Path(os.path.normpath(self._run / name))
             sizes.pop(path, None)
@@ -118,6 +125,10 @@ class ResumedLogs:
                     os.truncate(path, size)
                     if not size and path not in opened:
                         path.unlink()  # so that the script writes its header again
+
+    def _copy_of(self, log: Path) -> Path:
+        name = f"{zlib.crc32(os.fsencode(log)):08x}-{log.name}"
+        return self._worker.saved_logs / "script" / name
 
     def _open_logs(self) -> Iterator[tuple[TextIOWrapper, Path]]:
         for file in open_files(TextIOWrapper):

@@ -159,7 +159,8 @@ class MachineDriver(supervisor.StartStopControl):
         with self._mirror.lock:
             machine.on_ended(outcome)
         if self._files.merged.exists() and not self._config.runtime.checkpoint_every:
-            self._discard_checkpoints()
+            for worker in self._own.workers:  # a bucket may not have got the merged model yet
+                Checkpoints(self._out, worker, _group_size(self._config)).keep_only_newest()
         while machine.stage is not MachineStage.ENDED:
             machine.on_results(outcomes.complete_results(outcome["results"], self._out))
             self._mirror.publish_or_warn()

@@ -198,3 +198,20 @@ def test_a_log_is_cut_back_to_the_checkpoint(
     log.write_text(at_crash)
     logs.cut(ends)
     assert (log.read_text() if log.exists() else None) == expected
+
+
+def test_an_open_log_that_a_bucket_has_lost_comes_back(tmp_path: Path) -> None:
+    logs = ResumedLogs(tmp_path / "run", RunFolder(tmp_path / "run").worker(0))
+    log = tmp_path / "log.csv"
+    with log.open("w") as file:
+        file.write("epoch\n1\n")
+        ends = logs.ends()
+    log.unlink()
+    with log.open("w") as file:
+        file.write("epoch\n")
+        logs.mute()
+        file.write("1\n")
+        logs.unmute()
+        logs.cut(ends)
+        file.write("2\n")
+    assert log.read_text() == "epoch\n1\n2\n"

@@ -13,7 +13,7 @@ as MessagePack (see `worker.checkpoint`). `decent.compat` reads the files of old
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from pathlib import Path
@@ -175,11 +175,18 @@ class Checkpoints:
         oldest = common.get(self.me, own[0] if own else None)
         needed = [span for span in own if oldest is None or span.cut >= oldest.cut]
         kept = {*needed[-MAX_KEPT:], *own[-MIN_KEPT:]}
-        for span in set(own) - kept:
+        self._remove(set(own) - kept)
+        self.publish_listing(self.spans())
+
+    def keep_only_newest(self) -> None:
+        """Remove all other checkpoints."""
+        self._remove(self.spans()[:-1])
+
+    def _remove(self, spans: Iterable[CheckpointSpan]) -> None:
+        for span in spans:
             for part in SUFFIX:
                 digests.remove_with_digest(self.path(span, part))
             gossip.in_format_1(self.path(span, "gossip")).unlink(missing_ok=True)
-        self.publish_listing(self.spans())
 
 
 def _checkpoint_of_file(name: str) -> CheckpointSpan | None:
