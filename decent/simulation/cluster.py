@@ -313,6 +313,10 @@ class Cluster:
             self.at(
                 self.now_s + RETRY_S, lambda: self._act_if_alive(worker, self._schedule_next_step)
             )
+        elif self._shares_progress and progress.waits_from_step() <= progress.step < planned:
+            self.at(
+                self.now_s + RETRY_S, lambda: self._act_if_alive(worker, self._schedule_next_step)
+            )
         elif self.learner is not None and progress.step < planned:
             slowdown = self.slowdown.get(worker.me, 1.0)
             duration_s = slowdown * next(self._durations[worker.me])

@@ -94,14 +94,12 @@ class Lockstep(StepWait):
         return tick < self._progress.step - (0 if peer in self.awaited else SLACK_TICKS)
 
     def _missing_sites(self) -> list[int]:
-        """Return the dead sites that have not finished, unless the run may do without them."""
+        """Return the dead sites, unless the run may do without them."""
         reports = self._progress.reports
+        if any(each.ended for each in reports.values()):  # then only a few ticks are left
+            return []
         others = self._peers.epochs().keys() - self._peers.removed
-        missing = [
-            site
-            for site in sorted(others)
-            if self._peers.is_dead(site) and not (site in reports and reports[site].ended)
-        ]
+        missing = [site for site in sorted(others) if self._peers.is_dead(site)]
         present = 1 + len(others) - len(missing)
         return [] if 0 < self._limits.least <= present else missing
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from statistics import median_low
 from typing import Any
 
@@ -65,6 +65,8 @@ class ProgressTracker:
         """the latest numbers that training has given, if the schedule may read them"""
         self.reports: dict[int, m.Progress] = {}
         """the latest report of each other worker"""
+        self.awaited_peers: Callable[[], Iterable[int]] = tuple
+        """returns the peers whose steps count, while those of this worker are dropped"""
         self._is_site = is_site
         self._clock = clock
         self._peers = peers
@@ -219,6 +221,17 @@ class ProgressTracker:
         samples.
         """
         return 0.0 if self.training.reading is None else self.leader_progress()
+
+    def waits_from_step(self) -> float:
+        """Return the step from which this worker pauses; inf if it need not.
+
+        While its steps are dropped, it must not set the pace: the others would skip theirs.
+        """
+        if self._is_site or self.divides_batches or self.finish:
+            return math.inf
+        reports = [self.reports[each] for each in self.awaited_peers() if each in self.reports]
+        same_plan = (each for each in reports if each.training.planned == self.training.planned)
+        return max((each.step + 1 for each in same_plan if not each.ended), default=math.inf)
 
     def lead_tick(self) -> int:
         """Return the tick of the foremost site if that has gone on without this one, and else 0."""

@@ -14,7 +14,7 @@ from decent.worker.context import SiteLimits
 from decent.worker.parts.positions import SLACK_STEPS
 from tests.stories.bounds import Bounds, bounds_of
 from tests.stories.story import FOREVER, Story
-from tests.stories.world import REUNION_S, SPARE_STEPS, Life, World
+from tests.stories.world import CALM, LOSSY, REUNION_S, SPARE_STEPS, Life, World
 
 FEW = 2.0
 """steps that may always be lost"""
@@ -81,6 +81,9 @@ def _latest_end_s(story: Story) -> float:
     step_s = story.step_s * story.slowness(-1)
     if story.divided and story.events:  # one machine may have to take whole batches
         step_s = step_s * story.workers + story.spare * SPARE_STEPS * story.step_s
+    if story.private and story.lossy:  # all sites wait for a lost word until the next heartbeat
+        words = story.workers * (story.workers - 1)
+        step_s += CALM["beat_s"] * (1 - (1 - LOSSY["loss"]) ** words)
     resumes = sum(each.kind == "resume" for each in story.events)
     faults_s = sum(each.for_s + each.offline_s for each in story.events if each.for_s < FOREVER)
     transfers_s = (2 + len(story.events)) * (REUNION_S + 100 * story.bit_s * (1 + story.lossy))

@@ -121,7 +121,7 @@ class SharedState:
         self.integers = np.frombuffer(memory, np.int64, 18)
         self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=144)
         self._lr_factor = np.frombuffer(memory, np.float64, 1, offset=1016)
-        self._lead = np.frombuffer(memory, np.float64, 1, offset=1008)
+        self._lead = np.frombuffer(memory, np.float64, 2, offset=1000)
         self.statistics_arrivals = np.frombuffer(memory, np.int64, 1, offset=992)
         """how many memos with the statistics of sites have come; written by the communicator"""
         self.residual = np.frombuffer(memory, np.float64, slots, offset=1024)
@@ -212,6 +212,7 @@ class SharedState:
     def publish_progress(self, progress: ProgressTracker) -> None:
         """Write what the communicator knows about the progress of the run."""
         self._lead[0] = progress.catch_up_target()
+        self._lead[1] = progress.waits_from_step()
         self.finishing = progress.finish
         left_s = progress.unfinished_s()
         self._unfinished_s[:] = [left_s.get(int(peer), 0.0) for peer in self._neighbours]
@@ -220,6 +221,11 @@ class SharedState:
     def leader_progress(self) -> float:
         """The fraction of its planned steps that the most advanced peer has done."""
         return float(self._lead[0])
+
+    @property
+    def waits_from_step(self) -> float:
+        """The step from which training pauses, because its steps are dropped; inf if none."""
+        return float(self._lead[1]) or math.inf
 
     def unfinished_s(self) -> dict[str, float | None]:
         """Return the remaining training seconds of each unfinished neighbour; None if unknown."""

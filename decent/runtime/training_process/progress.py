@@ -16,6 +16,7 @@ from typing import Any
 from decent.learning.fingerprint import declared_fingerprint, private_fingerprint
 from decent.runtime.data.division import PATIENCE_S, EpochDivision, EpochPace
 from decent.runtime.data.leases import LeaseOwner, Neighbour
+from decent.runtime.shared.waiting import Reminder
 from decent.runtime.training_process.schedulers import Schedulers
 from decent.runtime.training_process.session import Session
 from decent.runtime.world import World
@@ -174,6 +175,8 @@ class RunProgress:
 
     def find_target(self) -> None:
         """Compute the step to skip to, to keep up with peers and the deadline; update `is_over`."""
+        if self._is_shared and self.step >= self._session.waits_from_step:
+            self._wait_for_model()
         now_s = time.perf_counter()
         step_s = now_s - self._last_s if self._first else 0.0
         self._last_s = now_s
@@ -194,6 +197,15 @@ class RunProgress:
                 self.target = max(self.target, planned)
                 self.is_over = True
         self.poll_end_of_run()
+
+    def _wait_for_model(self) -> None:
+        """Let the peers set the pace, while this worker reads their model."""
+        with Reminder(self._world.me, self._world.report) as reminder:
+            while self.step >= self._session.waits_from_step and not self.is_over:
+                reminder.remind("waiting for the other workers' model, or for their next step")
+                time.sleep(PAUSE_S)
+                self._meanwhile()
+                self.poll_end_of_run()
 
     def _time_to_deadline_s(self) -> float | None:
         """Return the time until the deadline, if there is one."""

@@ -178,10 +178,12 @@ class Recovery:
         return have_sent_all or self._context.now_s >= self._counts_from_s
 
     def _end_transfer(self) -> None:
+        """Note the time for the sources' backlog, which grows on while another worker reads."""
         now_s = self._context.now_s
         if now_s - self._began_s > self._context.limits.dead_s:
             self._counts_from_s = now_s + BACKLOG * (now_s - self._began_s)
-        self._began_s = math.inf
+        if all(each.complete for each in self._replica.statuses()):
+            self._began_s = math.inf
 
     def _finish_catching_up(self) -> None:
         if self._replica.catches_up and self._replica.complete:

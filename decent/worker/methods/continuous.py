@@ -40,6 +40,7 @@ class ContinuousMethod(Method):
         )
         parts.wait.exchanges = self
         parts.context.staleness.is_mixing = lambda: not means.replica.catches_up
+        parts.progress.awaited_peers = self._peers_whose_model_it_reads
         wish = parts.schedule.correct_drift
         means.replica.drift.is_wanted = wish is True
         means.replica.drift.is_detected = wish == "auto" and parts.settings.detects_drift
@@ -50,6 +51,12 @@ class ContinuousMethod(Method):
     @property
     def is_joining(self) -> bool:
         return not self.means.recovery.has_parameters
+
+    def _peers_whose_model_it_reads(self) -> list[int]:
+        replica = self.means.replica
+        if replica.complete and not replica.catches_up:
+            return []
+        return [each.src for each in replica.statuses() if each.complete and not each.catches_up]
 
     def begin_download(self) -> None:
         self.means.begin_download()

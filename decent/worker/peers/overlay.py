@@ -32,6 +32,8 @@ NEWS_S = 0.1
 """the least time between two rounds of urgent news"""
 NEWS_BYTES = 3000
 """of the records in a heartbeat, unless a single one is larger"""
+MAX_EDGES = 7
+"""While lists differ, many peers may need an edge, and each costs a copy of the model."""
 PROBED = 4
 """dead members that a worker tries to reach at a time. Half of them were heard last"""
 SEARCHED = 32
@@ -330,6 +332,9 @@ class Overlay:
             self._edges.remove(peer.id)
             self._events.on_edge_dropped(peer)
         elif peer.id not in self._edges and is_needed and is_possible and has_answered:
+            if len(self._edges) >= MAX_EDGES:
+                self._is_due = True  # to look again
+                return
             self._edges.add(peer.id)
             self._events.on_edge_added(peer)
 

@@ -93,6 +93,9 @@ class Staleness:
         self._peers: dict[int, Standing] = {}
         self._gained = RecentSum(silent_s + 2 * BURST_S)  # by this model, apart from catching up
         self._heard = RecentSum(BURST_S)
+        self._silent_s = silent_s
+        self._heard_s = math.inf  # the latest standing
+        self._returned_s = -math.inf  # the end of the latest silence of all peers
         self._steps = 0  # own ones, in this process
         self._step_began_at = 0.0  # what the model had reached then
         self._behind_since = 0  # own steps
@@ -148,6 +151,9 @@ class Staleness:
         self._peers[peer] = standing
         if not self.is_used:
             return
+        if now_s > self._heard_s + self._silent_s:
+            self._returned_s = now_s
+        self._heard_s = now_s
         if peer in self._lost_at and standing.reached >= self.floor(now_s):
             del self._lost_at[peer]
         is_current = self.has_model and not (self.is_behind or standing.is_behind)
@@ -177,9 +183,12 @@ class Staleness:
         are_both_resuming = self._is_resuming and not standing.floor
         if not are_both_resuming:  # a peer's later checkpoint is no sign of an absence
             self._heard.add(gain, now_s)
+        # Short absences add up too, until it has taken from a peer.
+        has_missed = now_s < self._returned_s + BURST_S and not self._is_resuming
+        has_missed |= was_away or standing.is_behind
         if was_away and not self.is_behind:  # so it lacks all that it has just heard of
             self._change_lags(self._heard.at(now_s))
-        elif was_away or standing.is_behind or not (self.has_model and self.is_mixing()):
+        elif has_missed or not (self.has_model and self.is_mixing()):
             self._change_lags(gain)
         else:
             self._gained.add(gain, now_s)

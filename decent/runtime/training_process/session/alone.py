@@ -77,6 +77,11 @@ class Session:
         return 0.0
 
     @property
+    def waits_from_step(self) -> float:
+        """The step from which training pauses, because its steps are dropped; inf if none."""
+        return math.inf
+
+    @property
     def is_finishing(self) -> bool:
         """Whether a user has asked to end the run now, at any worker."""
         return self._is_finishing

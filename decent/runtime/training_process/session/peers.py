@@ -235,6 +235,10 @@ class PeerSession(Session):
         return self._shared.leader_progress
 
     @property
+    def waits_from_step(self) -> float:
+        return self._shared.waits_from_step
+
+    @property
     def is_finishing(self) -> bool:
         return self._is_finishing or bool(self._shared.finishing)
 
