@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import pickle
+import statistics
 from argparse import Namespace
 from collections.abc import Callable
 from pathlib import Path
@@ -51,6 +52,7 @@ READS: dict[str, Callable[[Tensor], Any]] = {
     "format": lambda x: f"{x[0]:.3f}",
     "text": lambda x: str(x[0]),
     "bfloat16": lambda x: x.bfloat16().tolist(),
+    "library": lambda x: torch.no_grad()(statistics.fmean)(x),
     "default device": under_default_device,
 }
 COMPUTED: dict[str, Callable[[Tensor], Any]] = {
@@ -93,6 +95,19 @@ def test_a_read_that_only_one_worker_makes_shifts_no_other(past: Past) -> None:
 
     first, second = replay(past, lambda: test(THEN, True), lambda: test(NOW, False))
     assert first == second
+
+
+def test_after_a_failure_only_floats_are_replayed(past: Past) -> None:
+    past.replays_only_floats = True
+    values = iter([THEN, NOW])
+
+    def test() -> tuple[float, int]:
+        x = next(values)
+        return x[0].item(), int(x.argmax())
+
+    first, second = replay(past, test, test)
+    assert second == (first[0], 1)
+    assert past.has_missed
 
 
 @pytest.mark.parametrize("limit", ["MAX_READ_BYTES", "MAX_PLACE_BYTES"])

@@ -118,7 +118,7 @@ def figure_of(past: Past, habit: str, part: int, seed: int) -> tuple[float, str]
 
 @pytest.fixture(autouse=True)
 def only_the_loop_is_own_code(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("decent.runtime.attached.sums.variables._is_own_file", "train.py".__eq__)
+    monkeypatch.setattr("decent.runtime.attached.sums.variables.is_own_file", "train.py".__eq__)
 
 
 @pytest.mark.parametrize("part", [4, 8, 13])

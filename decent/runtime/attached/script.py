@@ -82,6 +82,7 @@ class ScriptObserver:
             0 if world.is_baseline else world.me, world.is_site, world.secret
         )
         self.past = Past(on_miss=self._follow_writes)
+        self.past.replays_only_floats = "repeats_fully" in world.limits
         work = world.config.work
         self.loaders = LoaderTracker(
             self.numbers,
@@ -566,10 +567,12 @@ class ScriptObserver:
     @contextmanager
     def _in_decent_code(self) -> Iterator[None]:
         self._depth += 1
+        self.past.is_paused = True
         try:
             yield
         finally:
             self._depth -= 1
+            self.past.is_paused = bool(self._depth)
 
     # for frameworks
 

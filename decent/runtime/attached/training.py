@@ -427,7 +427,7 @@ class ScriptTraining:
     def secure_later_training(self) -> None:
         """Take a checkpoint at once if there are to be any, because the earlier ones are gone."""
         runtime = self._world.config.runtime
-        if (runtime.checkpoint_every or runtime.checkpoint_s) and not self.gossip.resumed:
+        if (runtime.checkpoint_every or runtime.checkpoint_s) and not self.is_merged:
             self.gossip.take_checkpoint()
 
     def _advance_without_training(self, lead: int = 0) -> None:

@@ -53,11 +53,8 @@ class HeldTensors:
         with closing(Variables()) as variables:
             for path, value in variables:
                 for name, each in _tensors_in(name_of(path), value, MAX_DEPTH):
-                    is_copy = each.is_floating_point() and each.shape in shapes
-                    if _is_plain(each) and (is_copy or each.numel() == 1):
-                        storage = each.untyped_storage()
-                        if storage.nbytes() == each.nbytes and storage.data_ptr() not in taken:
-                            found[name] = each
+                    if _is_plain(each) and _is_candidate(each, shapes, taken):
+                        found[name] = each
         return found
 
     def changed(self, model: Collection[Tensor]) -> dict[str, Tensor]:
@@ -77,10 +74,19 @@ def _tensors_in(name: str, value: Any, depth: int) -> Iterator[tuple[str, Tensor
         yield name, value
     elif issubclass(type(value), nn.Module) and "_modules" in vars(value):
         entries = chain(value.named_parameters(), value.named_buffers())
-    elif issubclass(type(value), dict | list | tuple) and depth and len(value) <= MAX_ENTRIES:
-        entries = [*value.items()] if isinstance(value, dict) else enumerate(value)
+    elif issubclass(type(value), dict) and depth and len(dict.keys(value)) <= MAX_ENTRIES:
+        entries = [*dict.items(value)]  # a subclass may load its entries when it is asked for them
+    elif issubclass(type(value), list | tuple) and depth and len(value) <= MAX_ENTRIES:
+        entries = enumerate(value)
     for key, each in entries:
         yield from _tensors_in(f"{name}.{key}", each, depth - 1)
+
+
+def _is_candidate(tensor: Tensor, shapes: set[torch.Size], taken: set[int]) -> bool:
+    storage = tensor.untyped_storage()
+    has_own_memory = storage.nbytes() == tensor.nbytes and storage.data_ptr() not in taken
+    is_copy = tensor.is_floating_point() and tensor.shape in shapes
+    return has_own_memory and (is_copy or tensor.numel() == 1)
 
 
 def _is_plain(tensor: Tensor) -> bool:
@@ -90,4 +96,4 @@ def _is_plain(tensor: Tensor) -> bool:
 
 
 def _checksum(tensor: Tensor) -> float:
-    return float(tensor.detach().sum(dtype=torch.float32))
+    return float(tensor.detach().float().sum())

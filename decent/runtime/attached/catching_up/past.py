@@ -27,8 +27,9 @@ import torch
 from msgspec import DecodeError, Raw, msgpack
 from torch import Tensor
 
+from decent.runtime.attached.sums.variables import is_own_file
 from decent.runtime.shared.patching import replace_attribute
-from decent.runtime.shared.project import DECENT, package_of_file
+from decent.runtime.shared.project import DECENT
 
 READERS = "item", "tolist", "numpy", "__float__", "__int__", "__bool__"
 """the methods by which a tensor's values reach Python"""
@@ -56,6 +57,10 @@ class Past:
         self.is_replaying = False
         self.is_on_batch = False
         """whether the script has fetched a batch, and has neither stepped nor tested since"""
+        self.is_paused = False
+        """whether decent's own code runs"""
+        self.replays_only_floats = False
+        """True if the script has failed in a replay: a count may not fit its present tensors."""
         self.has_missed = False
         self.saves_differ = False
         """whether the script has saved its model at other steps than in the past"""
@@ -132,7 +137,8 @@ class Past:
         """Return what `caller` gets in place of the `value` that it has read from `tensor`."""
         if self.numbers is not None and type(value) in (int, float):
             self.numbers.add(value)
-        place = _place_of(caller) if self._thread == threading.get_ident() else None
+        is_of_script = self._thread == threading.get_ident() and not self.is_paused
+        place = _place_of(caller) if is_of_script else None
         if place is None or (self.is_on_batch and type(value) is not float):
             return value  # a count or a mask only fits its own batch
         is_array = isinstance(value, np.ndarray)
@@ -141,7 +147,8 @@ class Past:
         true = self.exchange(place, own if is_plain else None)
         if not self.is_replaying:
             return value
-        if type(true) is type(own) and (type(own) not in (list, bytes) or len(true) == len(own)):
+        fits = type(true) is type(own) and (type(own) not in (list, bytes) or len(true) == len(own))
+        if fits and (type(own) is float or not self.replays_only_floats):
             if is_array:
                 return np.frombuffer(bytearray(true), value.dtype).reshape(value.shape)
             return true
@@ -152,32 +159,35 @@ class Past:
 
 
 def _place_of(frame: FrameType | None) -> int | None:
-    """Return the place of a read in this `frame`; None unless it is the script's own."""
-    place = None
-    reader = frame.f_code.co_name if frame else ""
+    """Return the place of a read in `frame`; None if torch or decent reads for its own work.
+
+    A read in a library is named by that line, and by the script's line that has called it.
+    """
+    while frame is not None and frame.f_code.co_filename.startswith(PRINTING):
+        frame = frame.f_back
+    if frame is None or frame.f_code.co_filename.startswith((TORCH + os.sep, DECENT)):
+        return None
+    place = _name_line(frame.f_code.co_filename, frame.f_lineno)
+    caller = None
     while frame is not None:
         file = frame.f_code.co_filename
-        is_own, is_internal, computes = _kind_of_file(file)
-        if computes or (is_internal and place is None):
+        if _is_computing(file):
             return None
-        if is_own and place is None:
-            place = _place(file, frame.f_lineno or 0, reader)
+        if caller is None and is_own_file(file):
+            caller = _name_line(file, frame.f_lineno)
         frame = frame.f_back
-    return place
+    return SUMS + 1 + place + (caller or 0)
 
 
 @cache
-def _kind_of_file(name: str) -> tuple[bool, bool, bool]:
-    """Return whether a file is the user's, is internal to torch or decent, or is `COMPUTING`."""
-    is_own = not name.startswith("<frozen") and package_of_file(os.path.abspath(name)) is None
-    is_internal = name.startswith((TORCH + os.sep, DECENT)) and not name.startswith(PRINTING)
-    return is_own, is_internal, name.startswith(COMPUTING)
+def _is_computing(file: str) -> bool:
+    return file.startswith(COMPUTING)
 
 
 @cache
-def _place(file: str, line: int, reader: str) -> int:
+def _name_line(file: str, line: int | None) -> int:
     """Name a line by its text, which stays if the user adds other lines before a resume."""
-    return 2 + zlib.crc32(f"{reader} {linecache.getline(file, line).strip()}".encode())
+    return zlib.crc32(linecache.getline(file, line or 0).strip().encode()) >> 2
 
 
 def observe_reads(on_read: Callable[[Tensor, Any, FrameType | None], Any]) -> None:

@@ -36,7 +36,7 @@ class Variables:
         self._read: dict[CodeType, Any] = {}
         frame = inspect.currentframe()
         while frame is not None:
-            if _is_own_file(frame.f_code.co_filename):
+            if is_own_file(frame.f_code.co_filename):
                 self._frames.setdefault(frame.f_code, frame)
             frame = frame.f_back
 
@@ -84,7 +84,7 @@ def name_of(path: Path) -> str:
 
 
 @cache
-def _is_own_file(name: str) -> bool:
+def is_own_file(name: str) -> bool:
     return not name.startswith("<frozen") and package_of_file(os.path.abspath(name)) is None
 
 
@@ -94,7 +94,7 @@ def _entries(value: Any) -> dict[Any, Any]:
         return value if len(value) <= MOST_ENTRIES else {}
     kind = type(value)
     file = getattr(sys.modules.get(kind.__module__), "__file__", None)
-    is_own = kind.__module__ == "__main__" or (file is not None and _is_own_file(file))
+    is_own = kind.__module__ == "__main__" or (file is not None and is_own_file(file))
     if (is_own and not issubclass(kind, Dataset)) or kind in (Namespace, SimpleNamespace):
         return getattr(value, "__dict__", {})
     return {}
