@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from tests.stories.story import PAST_S
 from tests.stories.world import DIRECTIONS, REUNION_S, Entry, Life, World
 
 Amounts = np.ndarray[Any, np.dtype[np.float64]]
@@ -108,6 +109,11 @@ class IdealRun:
         is_spare = self._story.spare and me % self._story.workers == self._story.workers - 1
         if is_spare and len(side) > 1:  # which lags until it loses its part
             least = 0.0
+        story = self._story
+        if story.past and not entry.share and entry.at_s < story.past * PAST_S + self._settle_s:
+            # Machines that come and go take the edges, so the slower workers may be behind.
+            fastest = [k for k in side if story.slowness(k) == min(map(story.slowness, side))]
+            most = self._step_weight(me, fastest) if me in fastest else most
         gain = np.zeros(DIRECTIONS + 1)
         gain[[me, -1]] = entry.size
         model.low = model.low + least * gain

@@ -235,7 +235,9 @@ def _truth(world: World) -> Iterator[str]:
     apart = {id(life): life for pair in _ending_apart(world) for life in pair}
     if silent := [life for life in apart.values() if not unreached(life)]:
         yield f"truth: {_name(silent[0])} does not say that there may be a second model"
-    if _has_warned(world) and all(each.kind in ("cut", "join") for _, each in world.happened):
+    is_whole = all(len(groups) <= 1 for _, groups in world.groups)  # two workers have one link
+    is_harmless = all(each.kind in ("cut", "join") for _, each in world.happened)
+    if _has_warned(world) and is_whole and is_harmless:
         yield "alarm: training is said to be lost"
     if not world.happened and not world.story.past:
         for life in world.lives:

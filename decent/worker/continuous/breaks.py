@@ -99,6 +99,10 @@ class PeerOutages:
         """Return whether this history and that of a peer, which were apart, have both gone on."""
         return all(self._sides(status))
 
+    def is_unaware(self, status: m.Status) -> bool:
+        """Return whether this history has forks of which a peer does not know."""
+        return bool(self._sides(status)[0])
+
     def has_to_yield(self, status: m.Status) -> bool:
         """Return whether a peer's history counts, of two that have forked."""
         here, there = self._sides(status)

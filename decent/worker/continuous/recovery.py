@@ -116,7 +116,9 @@ class Recovery:
         is_behind = self._context.is_peer_behind(status.src)
         is_comparable = status.complete and replica.complete and status.root == replica.history.root
         has_forked = is_comparable and was_apart and breaks.has_forked(status)
-        other.is_ignored = has_forked or (is_behind and status.complete)
+        # Until a peer has heard that this side went on alone, it may yet do the same.
+        may_fork = is_comparable and other.is_ignored and breaks.is_unaware(status)
+        other.is_ignored = has_forked or may_fork or (is_behind and status.complete)
         if is_behind or not is_comparable:
             return
         is_stale = staleness.is_behind and (has_forked or staleness.lag > 1)

@@ -246,6 +246,7 @@ class FinalAllReduces(AllReduceRounds):
         if not self or exchanging or self._is_averaging or is_searching:
             return
         if 0 in self and not self[0].polled:
+            self._take_back_returned()  # or both may have a result of their own at once
             self.prepare(self[0])
         if 0 in self and not self[0].started:
             self._contribute_last_meeting(self[0])

@@ -55,6 +55,9 @@ QUEUED_S = 1.0
 """If chunks to all peers take longer, they queue on the uplink, and the peers share one window."""
 MAX_TREES = 64
 """the most spanning trees that the chunks of a mean use in turn"""
+LIGHT = 1 / 8
+"""A worker with less than this share of the mean weight rounds no sum. The error would be added to
+its own model, divided by its share."""
 STALE_WEIGHT = 1e-15
 """the factor of a model that is behind, in a merge. With 0, its chunks could not be rounded"""
 
@@ -709,7 +712,11 @@ class TreeAllReduce:
         else:
             values[:] = self.vector[span]
         # only a worker with a weight can count what is rounded off, unless the values do not count
-        may_round = self.weight or (self.verdict.leaves_out(self.me) and not total)
+        workers = self.topology.n - len(self.dead)
+        is_light = self.round >= FIRST_MEAN and self.weight < LIGHT * total / workers
+        may_round = (self.weight and not is_light) or (
+            self.verdict.leaves_out(self.me) and not total
+        )
         encoded = self.encoding.encode(values, span, self._agreed) if may_round else None
         if encoded is not None:
             if self.weight:
