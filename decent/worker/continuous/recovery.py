@@ -118,6 +118,7 @@ class Recovery:
         has_forked = is_comparable and was_apart and breaks.has_forked(status)
         # Until a peer has heard that this side went on alone, it may yet do the same.
         may_fork = is_comparable and other.is_ignored and breaks.is_unaware(status)
+        may_fork &= not staleness.lag
         other.is_ignored = has_forked or may_fork or (is_behind and status.complete)
         if is_behind or not is_comparable:
             return

@@ -184,9 +184,9 @@ class Staleness:
         if not are_both_resuming:  # a peer's later checkpoint is no sign of an absence
             self._heard.add(gain, now_s)
         # Short absences add up too, until it has taken from a peer.
-        has_missed = now_s < self._returned_s + BURST_S and not self._is_resuming
-        has_missed |= was_away or standing.is_behind
-        if was_away and not self.is_behind:  # so it lacks all that it has just heard of
+        has_returned = now_s < self._returned_s + BURST_S and not self._is_resuming
+        has_missed = has_returned or was_away or standing.is_behind
+        if was_away and not (self.is_behind or has_returned):  # it lacks all that it has just heard
             self._change_lags(self._heard.at(now_s))
         elif has_missed or not (self.has_model and self.is_mixing()):
             self._change_lags(gain)
