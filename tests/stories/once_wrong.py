@@ -321,4 +321,18 @@ ONCE_WRONG = (
         ),
         faster=1.3,
     ),
+    Story(
+        30272,
+        "gossip",
+        2,
+        "fast",
+        127,
+        1.0,
+        checkpoints=True,
+        slower=3.0,
+        events=(
+            Event("cut", (0, 1), 50.458, for_s=5.387),
+            Event("cut", (0, 1), 87.807, for_s=30.304),
+        ),
+    ),
 )

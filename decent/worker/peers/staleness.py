@@ -170,7 +170,7 @@ class Staleness:
             if self.reached < standing.floor:
                 self._fall_behind()
             self._review()
-        is_level = is_current and not self.is_behind and 0 <= self.reached - standing.reached < 1
+        is_level = is_current and not self.is_behind and abs(self.reached - standing.reached) < 1
         if is_level and standing.work is not None:
             self._trained_s = standing.work.trained_ms / 1000
             self._all_steps = standing.work.steps
