@@ -335,4 +335,5 @@ ONCE_WRONG = (
             Event("cut", (0, 1), 87.807, for_s=30.304),
         ),
     ),
+    Story(31141, "all", 5, "home", 51, 5.0, events=(Event("cut", (2, 1), 100.89, for_s=36.384),)),
 )

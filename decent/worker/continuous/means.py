@@ -54,6 +54,9 @@ STATUS_S = 0.05
 PROMPT_STATUSES = 16
 """A large run sends so many statuses without its usual pause, so that link rates rise early."""
 
+DETOUR_BEATS = 2
+"""A silent peer counts for so many heartbeats more, in which a path through others may be found."""
+
 
 class ContinuousMeans:
     """Keeps a worker's model close to all `peers` by streaming updates during training.
@@ -203,7 +206,7 @@ class ContinuousMeans:
                 context.woke_s, context.now_s - context.limits.silent_s
             )
             if is_overdue and not other.is_ignored:
-                self.on_silence(other.peer.id)
+                self._stop_counting(other.peer.id)
 
     @property
     def _held_due_s(self) -> float:
@@ -347,15 +350,26 @@ class ContinuousMeans:
             others[worker] = PeerState(other.peer, is_ignored=True)
 
     def send_heartbeats(self) -> None:
-        """Send nothing: all workers are neighbours, and hear each other anyway."""
+        """Send nothing, as all workers hear each other anyway. Give up those without a detour."""
+        limits = self.context.limits
+        since_s = self.context.now_s - limits.silent_s - DETOUR_BEATS * limits.beat_s
+        for other in self.replica.peers_not_dead:
+            if other.peer.state == "silent" and other.peer.heard_s < since_s:
+                self._stop_counting(other.peer.id)
 
     def trees(self) -> Iterable[TreeAllReduce]:
         return ()
 
     def on_silence(self, peer: int) -> None:
-        """Stop counting on a silent peer, unless it is a site: nobody goes on without that."""
+        """Stop counting on a silent peer at once, if no other could pass on its messages."""
+        if not any(each.peer.state == "alive" for each in self.replica.peers_not_dead):
+            self._stop_counting(peer)
+
+    def _stop_counting(self, peer: int) -> None:
+        """Go on without a peer, unless it is a site: nobody goes on without that."""
         other = self.replica.others.get(peer)
-        if other and other.status is not None and self.context.limits.sites is None:
+        is_counted = other is not None and other.status is not None and not other.is_ignored
+        if other and is_counted and self.context.limits.sites is None:
             other.is_ignored = True
             self.replica.breaks.begin(other.peer, other.status, other.link.rate)
 
