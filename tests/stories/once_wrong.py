@@ -336,4 +336,23 @@ ONCE_WRONG = (
         ),
     ),
     Story(31141, "all", 5, "home", 51, 5.0, events=(Event("cut", (2, 1), 100.89, for_s=36.384),)),
+    Story(
+        40610,
+        "diloco",
+        5,
+        "fast",
+        156,
+        1.0,
+        divided=True,
+        decays=True,
+        checkpoints=True,
+        events=(
+            Event("cut", (0, 2), 35.821),
+            Event("cut", (2, 1), 57.028, for_s=71.388),
+            Event("restart", (3,), 81.067, for_s=23.206),
+            Event("restart", (0,), 0.771, for_s=109.488, in_merge=True),
+        ),
+        lossy=True,
+        spare=True,
+    ),
 )

@@ -178,7 +178,7 @@ class Method(ABC):
             return
         if message.round not in MEETINGS:
             self.reductions.receive(message, payload)
-        elif not self.reductions.started:
+        elif not self.reductions.started or self.meetings.is_open:  # for which the merge waits
             self.meetings.receive(message, payload)
         elif not isinstance(message, m.Close):  # a worker that has returned would wait for ever
             self.context.send(message.src, m.Close, round=message.round, dead=message.dead)
