@@ -355,4 +355,23 @@ ONCE_WRONG = (
         lossy=True,
         spare=True,
     ),
+    Story(
+        40935,
+        "all",
+        4,
+        "home",
+        38,
+        5.0,
+        decays=True,
+        slower=3.0,
+        events=(
+            Event("split", (1, 3), 13.268, for_s=11.551, in_merge=True),
+            Event("flap", (2,), 1.409, for_s=41.882, in_merge=True, period_s=13.961),
+            Event("split", (2, 3), 105.506, for_s=24.285),
+            Event("flap", (2,), 17.637, for_s=166.019, period_s=27.67),
+            Event("flap", (0,), 65.051, for_s=212.182, period_s=35.364),
+            Event("flap", (0,), 40.886, for_s=50.03, period_s=16.677),
+        ),
+        lossy=True,
+    ),
 )

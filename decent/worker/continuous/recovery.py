@@ -378,7 +378,7 @@ class Recovery:
             if status.src not in self._cut_off_from:
                 return None
             if all(map(int.__le__, history.evicted_counts, status.counts)):
-                return False  # the peer can follow this worker
+                return not self._context.staleness.is_behind  # the peer has all that it has sent
         if self._context.staleness.is_behind:
             return False
         steps = self._context.clock.steps
