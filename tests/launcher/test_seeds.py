@@ -23,7 +23,8 @@ START = """
 import json, random, time, numpy as np, torch
 numbers = np.random.default_rng()
 def say(name):
-    drawn = [random.random(), np.random.rand(), numbers.random(), torch.rand(1, dtype=float).item()]
+    of_torch = np.from_dlpack(torch.rand(1, dtype=float))[0]  # item() would be replayed
+    drawn = [random.random(), np.random.rand(), numbers.random(), of_torch]
     print("said", json.dumps({name: drawn}))
 say("split")
 model = torch.nn.Linear(4, 1)

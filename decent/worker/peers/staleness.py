@@ -127,7 +127,7 @@ class Staleness:
             return None
         least_s = self._trained_s - self._allowed_steps(now_s, peer) * self._team.shortest_s
         amounts = 1000 * self._trained_s, 1000 * max(0.0, least_s), self._all_steps
-        return Work(*(min(LAST_STEP, int(each)) for each in amounts))
+        return Work(*(int(min(LAST_STEP, each)) for each in amounts))
 
     def standing(self, peer: int, now_s: float) -> Standing | None:
         """Return what a message to `peer` says of this model."""
