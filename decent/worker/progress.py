@@ -114,7 +114,7 @@ class ProgressTracker:
 
     @property
     def divides_batches(self) -> bool:
-        """Whether the workers go through the same batches, and each takes a part."""
+        """Whether all workers load the same batches, and each trains on a part of every batch."""
         return self.training.part is not None and not self.training.part.is_whole
 
     @property

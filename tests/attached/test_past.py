@@ -1,4 +1,4 @@
-"""What a script has read and holds is recorded, and comes back while it catches up."""
+"""A script that catches up gets its recorded numbers, tensors, models and logs back."""
 
 from __future__ import annotations
 

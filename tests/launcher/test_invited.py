@@ -217,7 +217,7 @@ def test_a_killed_machine_continues_from_its_latest_checkpoint(run: Run) -> None
     a = run.start("a")
     run.merge(a)
     assert a.beginning[0] >= 50
-    assert len([*a.folder.glob("workers/0/checkpoints/*.pt")]) <= 1
+    assert len([*a.folder.glob("workers/0/checkpoints/*.pt")]) == 1
     with pytest.raises(RuntimeFault, match="has ended, and a received the merged model"):
         join.find_run(run.code, Keyring(), LocalNetwork([]))
 

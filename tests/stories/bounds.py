@@ -45,7 +45,11 @@ class Model:
 
 
 class Bounds(NamedTuple):
-    """Those of a result. It has `made` so many different steps, and may `fall` on its way."""
+    """The least and the most training that a final model may hold.
+
+    `made` counts the run's steps that anyone has made for it. `fall` is the most training that
+    averaging with another model may take from it.
+    """
 
     low: Amounts
     high: Amounts

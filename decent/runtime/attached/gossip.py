@@ -127,7 +127,7 @@ class AttachedGossip(Gossip):
         return kept
 
     def restore_random_numbers(self) -> None:
-        """Go on with the checkpoint's numbers. Those of several workers follow from the step."""
+        """Restore the random generators of a single worker. Several are seeded by the step."""
         found = self._state.checkpointer.found
         if found is not None and self.world.n == 1:
             restore_random_states(found["random"])

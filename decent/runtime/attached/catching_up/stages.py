@@ -58,7 +58,7 @@ ENDED = (
 
 
 class ScriptRecord(NamedTuple):
-    """What a script has read, holds and has written, through all its trainings."""
+    """The numbers that a script has read, the tensors in its variables, and its file writes."""
 
     past: Past
     held: HeldTensors

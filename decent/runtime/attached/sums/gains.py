@@ -19,13 +19,15 @@ STEADY = 16
 
 
 class Kind(Enum):
-    """Whether a variable is a sum over samples. UNKNOWN is still watched; UNCLEAR is given up."""
+    """Whether a variable is a sum over samples."""
 
     UNKNOWN = auto()
+    """not decided yet, so the variable is watched further"""
     SAMPLES = auto()
     OTHER = auto()
     """nothing that depends on the size of a batch, such as means, steps or seconds"""
     UNCLEAR = auto()
+    """its changes fit no rule, so it is not watched any more"""
 
 
 class Scalar(NamedTuple):
