@@ -175,6 +175,7 @@ class Recovery:
         allowed = IN_FLIGHT * len(replica.common.spans)
         counts = [count + allowed for count in replica.history.counts]
         if not all(all(map(int.__le__, each.counts, counts)) for each in statuses):
+            self._began_s = min(self._began_s, self._context.now_s)
             return False
         self._end_transfer()
         have_sent_all = all(each.stage >= m.Stage.SENT or each.catches_up for each in statuses)

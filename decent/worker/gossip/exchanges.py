@@ -372,7 +372,8 @@ class EdgeGossip:
         if half is None:
             context.fail_diverged()
             return False
-        model.pieces[piece].sent = half
+        reached = math.floor(context.staleness.reached)
+        model.pieces[piece].sent = half._replace(terms=replace(half.terms, reached=reached))
         if piece in edge.stream.queue:
             edge.stream.queue.remove(piece)
         costs = context.limits.costs
@@ -517,11 +518,8 @@ class EdgeGossip:
         if not (ours.terms.mixes and theirs.terms.mixes):
             return
         size = model.z.size(piece)
-        if (
-            context.staleness.lag
-            and theirs.terms.weight
-            and not context.is_peer_behind(edge.peer.id)
-        ):
+        is_news = theirs.terms.weight and context.staleness.would_shrink_lag(theirs.terms.reached)
+        if is_news and not context.is_peer_behind(edge.peer.id):
             share = theirs.terms.weight / (ours.terms.weight + theirs.terms.weight)
             context.staleness.on_taken(model.z.chunks[piece], share * (1 - theirs.terms.left))
         if context.history:

@@ -96,6 +96,7 @@ class Staleness:
         self._silent_s = silent_s
         self._heard_s = math.inf  # the latest standing
         self._returned_s = -math.inf  # the end of the latest silence of all peers
+        self._missed_floor = 0  # what the peers expected of this model after its latest absence
         self._steps = 0  # own ones, in this process
         self._step_began_at = 0.0  # what the model had reached then
         self._behind_since = 0  # own steps
@@ -193,6 +194,7 @@ class Staleness:
         else:
             self._gained.add(gain, now_s)
         if was_away:
+            self._missed_floor = standing.floor
             self._fall_behind()
 
     def forget(self, peer: int, is_lost: bool) -> None:
@@ -249,6 +251,10 @@ class Staleness:
             self._change_lags(0.0)
         self._step_began_at = self.reached
         self._review()
+
+    def would_shrink_lag(self, reached: int) -> bool:
+        """Return whether a model that had `reached` a step holds what this one has missed."""
+        return self.lag > 0 and reached >= min(self._missed_floor, math.floor(self._front))
 
     def on_taken(self, chunks: range | None, share: float) -> None:
         """Note that `chunks`, or all, have made up a `share` of their lag by taking from a peer."""

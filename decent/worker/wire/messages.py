@@ -853,7 +853,8 @@ class Terms(msgspec.Struct, frozen=True, array_like=True):
 
     `layers` are as in an update, 3 for low-rank factors, or 0 if nothing has changed. `check` is a
     checksum of the edge's vector z. The exchange changes the models only if both halves say that it
-    `mixes`. The code has `left` out this share of the squared norm.
+    `mixes`. The code has `left` out this share of the squared norm. The half was taken from a model
+    that had `reached` this step; it may be repeated much later.
     """
 
     layers: Layers | Annotated[int, msgspec.Meta(ge=0, le=3)]
@@ -861,6 +862,7 @@ class Terms(msgspec.Struct, frozen=True, array_like=True):
     mixes: bool
     check: Check
     left: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
+    reached: Count = 0
 
 
 class Mix(ExchangeMessage, frozen=True):
