@@ -286,7 +286,7 @@ class Staleness:
     def _review(self) -> None:
         """Let the front fall back to what living workers have, and see whether the lag is gone."""
         front = max([self.reached, *(each.reached for each in self._peers.values())])
-        if self.lag and front < self._front:
+        if self.lag and front < self._front and not self._is_resuming:
             if self.is_behind:
                 self.lost += self._front - front + self._steps - self._behind_since
             self._change_lags(front - self._front)
@@ -297,15 +297,23 @@ class Staleness:
     # checkpoints
 
     def trust_peers(self) -> None:
-        """Take all models for current until the first step, because all have resumed together."""
+        """Find no further model behind until the first step, because all have resumed together."""
         self._is_resuming = True
 
     def state(self) -> dict[str, Any]:
-        return {"reached": self.reached, "trained_s": self._trained_s, "all_steps": self._all_steps}
+        return {
+            "reached": self.reached,
+            "behind_by": self.lag if self.is_behind else 0.0,
+            "trained_s": self._trained_s,
+            "all_steps": self._all_steps,
+        }
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        self._front = state["reached"]
-        self._step_began_at = self._front
+        behind_by = state.get("behind_by", 0.0)
+        self._front = state["reached"] + behind_by
+        self._change_lags(behind_by - self.lag)
+        self.is_behind = behind_by > 0
+        self._step_began_at = self.reached
         self._trained_s = state.get("trained_s", 0.0)
         self._all_steps = state.get("all_steps", 0.0)
 
