@@ -33,7 +33,8 @@ SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 STYLE: dict[str, Any] = {
     "figure.facecolor": "white",
     "figure.dpi": 100,
-    "figure.constrained_layout.use": True,
+    "figure.constrained_layout.use": False,  # see `fix_layout`
+    "figure.autolayout": False,
     "font.family": "sans-serif",
     "font.size": 10,
     "axes.titlesize": 11,
@@ -105,7 +106,7 @@ def panels(columns: int, rows: int = 1, width: float = 4.2, height: float = 3.3)
     from matplotlib.backends.backend_svg import FigureCanvasSVG
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(width * columns, height * rows))
+    figure = Figure(figsize=(width * columns, height * rows), layout="constrained")
     FigureCanvasSVG(figure)
     return figure, figure.subplots(rows, columns)
 
@@ -140,6 +141,13 @@ def format_power_of_ten(value: float, position: int | None = None) -> str:
     return "10" + str(exponent).translate(SUPERSCRIPTS)
 
 
+def fix_layout(figure: Any) -> None:
+    """Arrange the panels for good. With a layout engine, even "none", each file is drawn twice."""
+    with suppress(ValueError):  # as in matplotlib's own drawing
+        figure.get_layout_engine().execute(figure)
+    figure.set_layout_engine(None)  # the style's engine, and it has none
+
+
 def save(figure: Any, path: Path, suffix: str = ".svg") -> None:
     """Write the figure in one of the `FORMATS`. The same figure always gives the same bytes."""
     figure.savefig(path, format=suffix[1:], metadata=FORMATS[suffix])
@@ -151,6 +159,7 @@ def figure_to_svg(figure: Any, name: str) -> str:
     The background is transparent; black becomes the text colour of the page, and the grid gets the
     page's --line colour. Each id in the SVG starts with `name`, so that several fit on one page.
     """
+    fix_layout(figure)
     text = StringIO()
     plain = dict.fromkeys(("Date", "Creator", "Format", "Type"))
     figure.savefig(text, format="svg", metadata=plain, transparent=True)

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 from cli.conftest import decent
+from matplotlib.axes import Axes
+from matplotlib.layout_engine import ConstrainedLayoutEngine as Layout
 
 from decent.observe import style
 from decent.observe.report import measures
@@ -106,6 +109,26 @@ def test_virtual_and_real_seconds_stay_apart(home: Path, tmp_path: Path) -> None
     page = (tmp_path / "all.html").read_text()
     assert 'real seconds<th class="right">virtual seconds' in page
     assert "seconds" not in (tmp_path / "all.svg").read_text()
+
+
+@pytest.mark.parametrize("name", ["page.html", "figure.svg", "figure.pdf"])
+def test_a_figure_is_arranged_once_and_drawn_once(
+    home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    calls: Counter[tuple[str, Any]] = Counter()
+
+    def counted(method: Any) -> Any:
+        def call(self: Any, *more: Any) -> Any:
+            calls[method.__name__, self] += 1
+            return method(self, *more)
+
+        return call
+
+    monkeypatch.setattr(Axes, "draw", counted(Axes.draw))
+    monkeypatch.setattr(Layout, "execute", counted(Layout.execute))
+    assert decent("report", home / NAMES[0], "-o", tmp_path / name).exit_code == 0
+    assert {method for method, _ in calls} == {"draw", "execute"}
+    assert set(calls.values()) == {1}
 
 
 def test_the_plots_of_a_page_are_readable(home: Path) -> None:

@@ -92,8 +92,7 @@ def write_figure(
         for y in ys:
             _share_y_axis([axes for key, axes in panels.items() if key[2] == y], y)
         _add_legend(figure, groups, methods)
-        figure.draw_without_rendering()
-        figure.set_layout_engine("none")  # so that a file does not depend on those before it
+        style.fix_layout(figure)  # so that a file does not depend on those before it
         for file in files:
             with replacing_atomically(file) as temporary:
                 style.save(figure, temporary, file.suffix.lower())
