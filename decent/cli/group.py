@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import io
 import sys
 import warnings
@@ -17,10 +19,18 @@ from decent.files.text_files import make_printable
 from decent.system.signals import restore_ctrl_c
 
 INTERRUPTED = 130
+FULL_COLLECTION_AFTER = 200
+"""collections of younger objects; with Python's 10, imports search all objects again and again"""
 
 
 class CommandGroup(click.Group):
     """A click group that lists commands unsorted, and prints expected errors without tracebacks."""
+
+    def __call__(self, *args: Any, **extra: Any) -> Any:
+        """Run as this process's program, with few searches for garbage in its libraries."""
+        gc.set_threshold(*gc.get_threshold()[:2], FULL_COLLECTION_AFTER)
+        atexit.register(gc.freeze)  # skips the search at the end, unless `finder` loads user code
+        return super().__call__(*args, **extra)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(self.commands)

@@ -7,7 +7,6 @@ server is only asked for its exit code.
 from __future__ import annotations
 
 import atexit
-import gc
 import multiprocessing
 import os
 import signal
@@ -90,7 +89,6 @@ def prepare_early() -> None:
     if FAST_PATHS:
         prepare()
         atexit.register(_end_unused_server)
-        atexit.register(gc.freeze)  # so that Python does not search for garbage when it exits
 
 
 def _end_unused_server() -> None:
