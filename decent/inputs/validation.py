@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import re
 import reprlib
+from functools import cache
 from typing import Any, NamedTuple, TypeVar, get_args
 
 import msgspec
@@ -19,6 +20,7 @@ from decent.errors import ConfigError, InputError, closest_match, did_you_mean
 Table = TypeVar("Table", bound=msgspec.Struct)
 UNITS = {"s": ", in seconds", "kib": ", in KiB", "mbps": ", in Mbit/s"}
 """by the last word of a key"""
+_fields_of = cache(msgspec.structs.fields)  # which evaluates all annotations in each call
 
 
 def convert(data: Any, kind: type[Table], error: type[InputError] = ConfigError) -> Table:
@@ -69,7 +71,7 @@ def _nest_extra_keys_in_options(
 def _struct_fields(kind: Any) -> dict[str, msgspec.structs.FieldInfo]:
     """Return the fields of the struct in a type such as `Struct | None`; none without a struct."""
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
-        return {field.name: field for field in msgspec.structs.fields(kind)}
+        return {field.name: field for field in _fields_of(kind)}
     return next(filter(None, map(_struct_fields, get_args(kind))), {})
 
 

@@ -12,6 +12,7 @@ from importlib import metadata
 from pathlib import Path
 
 PACKAGE = Path(__file__).resolve().parents[1]
+HOMES = PACKAGE, Path(sysconfig.get_path("stdlib"))
 LIBRARIES = {"site-packages", "dist-packages"}
 
 
@@ -54,8 +55,7 @@ def imported_code() -> dict[str, str]:
 @cache
 def _first_digest(name: str) -> str:
     file = Path(name)
-    homes = PACKAGE, Path(sysconfig.get_path("stdlib"))
-    if not os.path.isabs(name) or LIBRARIES & {*file.parts} or any(map(file.is_relative_to, homes)):
+    if not os.path.isabs(name) or LIBRARIES & {*file.parts} or any(map(file.is_relative_to, HOMES)):
         return ""
     return digest_of(file)
 
