@@ -23,6 +23,7 @@ COMMANDS = {
     "demo": ["python examples/demo.py"],
     "experts": ["python examples/diffusion_experts.py clothes-unet"],
     "simulators": ["python -m experiments bench simulate -n 100 -n 1000"],
+    "commands": ["python -m experiments bench commands"],
     "slow-links": [
         "decent sweep experiments/baselines/digits.toml",
         "python experiments/baselines/at_time.py runs/digits/curves.csv",

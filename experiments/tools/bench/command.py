@@ -17,6 +17,8 @@ import click
 from decent.cli.group import CommandGroup
 from decent.cli.options import COUNT
 from decent.system import require_linux
+from experiments.stored_tables import as_table
+from experiments.tools.bench.commands.parts import PARTS
 
 
 @click.group(cls=CommandGroup, short_help="Measure how fast decent is on this machine.")
@@ -38,6 +40,9 @@ def measurement(name: str, text: str, *options: click.Option, progress: bool = F
         figures = function(*arguments)
         if as_json:
             click.echo(json.dumps(figures, indent=2))
+            return
+        if isinstance(figures, list):
+            click.echo(as_table(figures))
             return
         for key, value in _flatten_results(figures):
             shown = f"{value:.4g}" if isinstance(value, (int, float)) else value
@@ -107,6 +112,14 @@ measurement(
     "digits on a ring.",
     workers((100, 1000)),
     option("threads", 1, "Threads that torch uses."),
+    progress=True,
+)
+measurement(
+    "commands",
+    "Measure the processor time of whole commands, from the shell and from Python, next to plain "
+    "programs that do only the core of their work.",
+    option("part", tuple(PARTS), "What to measure.", *PARTS),
+    option("size", (1, 10), "Size of the input, as a multiple of the usual one."),
     progress=True,
 )
 measurement(

@@ -22,12 +22,17 @@ WARM_UP = 3
 """steps that count as part of the start"""
 
 
-def train(params: int, batch_size: int, steps: int, model_file: str | None = None) -> list[float]:
-    """Return the time at which the warm-up ended, and each of the `steps` after it."""
+def make_model(params: int) -> nn.Module:
     torch.manual_seed(0)
     width = max(1, math.isqrt(params // LAYERS))
     hidden = [part for _ in range(LAYERS) for part in (nn.Linear(width, width), nn.Tanh())]
-    model = nn.Sequential(nn.Linear(FEATURES, width), *hidden, nn.Linear(width, FEATURES))
+    return nn.Sequential(nn.Linear(FEATURES, width), *hidden, nn.Linear(width, FEATURES))
+
+
+def train(
+    model: nn.Module, batch_size: int, steps: int, model_file: str | None = None
+) -> list[float]:
+    """Return the time at which the warm-up ended, and each of the `steps` after it."""
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
     data = TensorDataset(torch.randn((WARM_UP + steps) * batch_size, FEATURES))
     ends_s = []
@@ -43,6 +48,6 @@ def train(params: int, batch_size: int, steps: int, model_file: str | None = Non
 
 if __name__ == "__main__":
     params, batch_size, steps = map(int, sys.argv[1:4])
-    ends_s = train(params, batch_size, steps, *sys.argv[5:6])
+    ends_s = train(make_model(params), batch_size, steps, *sys.argv[5:6])
     found = {"ends_s": ends_s, "threads": torch.get_num_threads()}
     Path(sys.argv[4]).write_text(json.dumps(found))
