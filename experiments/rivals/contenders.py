@@ -1,0 +1,81 @@
+"""The contenders, and the settings that the search tries for each."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from experiments.rivals.records import Settings
+
+HOSTS, STEPS, STEP_S = 4, 162, 0.8
+UPLINKS_MBPS = 9.0, 0.9
+SEARCH_SEED, REPORTED_SEED = 3, 1
+STEPS_ALONE = 20, 40, 81, 121, STEPS
+"""the trainings of one machine, between which its time for a loss is interpolated"""
+
+
+@dataclass(frozen=True)
+class Contender:
+    title: str
+    script: str = "job.py"
+    is_decent: bool = False
+    candidates: list[Settings] = field(default_factory=list)
+    """These are searched without sleeping or a limit, and their time on a link is calculated."""
+    timed_candidates: dict[float, list[Settings]] = field(default_factory=dict)
+    """The loss of these depends on time, so they are searched on the uplink that is their key."""
+
+
+def torchft(
+    fragments: int, every: int, delay: int, alpha: float, outer: float, momentum: float, rate: float
+) -> Settings:
+    return locals()
+
+
+def local_updates(bits: int, every: int, delay: int, rate: float) -> Settings:
+    return locals()
+
+
+def hivemind_powersgd(rank: int, every: int, delayed: bool, rate: float) -> Settings:
+    return locals()
+
+
+def powersgd(rank: int, every: int, rate: float) -> Settings:
+    return locals()
+
+
+CONTENDERS = {
+    "alone": Contender(
+        "one machine", candidates=[{"rate": rate} for rate in (1.2e-3, 1.7e-3, 2.4e-3, 3.4e-3)]
+    ),
+    "all": Contender("decent's default", is_decent=True),
+    "gossip": Contender("decent's gossip", is_decent=True),
+    "torchft": Contender(
+        "torchft's Streaming DiLoCo",
+        "with_torchft.py",
+        candidates=[
+            torchft(3, 6, 4, 0.5, 1.0, 0.5, 1.7e-3),
+            torchft(3, 18, 16, 0.0, 1.0, 0.5, 1.7e-3),
+            torchft(1, 162, 0, 0.0, 1.0, 0.0, 2.4e-3),
+            torchft(1, 162, 40, 0.0, 1.0, 0.0, 1.7e-3),
+        ],
+    ),
+    "hivemind": Contender(
+        "hivemind",
+        "with_hivemind.py",
+        candidates=[
+            local_updates(8, 18, 13, 1.7e-3),
+            local_updates(16, 27, 25, 2.4e-3),
+            local_updates(8, 162, 40, 1.2e-3),
+        ],
+        timed_candidates={0.9: [hivemind_powersgd(4, 6, True, 2.4e-3)]},
+    ),
+    "ddp": Contender(
+        "DDP with PowerSGD",
+        "with_ddp.py",
+        candidates=[
+            powersgd(4, 1, 1.7e-3),
+            powersgd(2, 1, 2.4e-3),
+            powersgd(1, 1, 1.2e-3),
+            powersgd(2, 3, 2.4e-3),
+        ],
+    ),
+}

@@ -1,0 +1,66 @@
+"""Search each contender's settings on one seed, and measure them on another."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from experiments.rivals.contenders import CONTENDERS, SEARCH_SEED, STEPS, STEPS_ALONE
+from experiments.rivals.records import Outcome, Run, Settings
+from experiments.rivals.speedups import calculated_seconds, seconds_alone
+
+
+class Trial(NamedTuple):
+    """What some settings have reached in the search, on one uplink."""
+
+    settings: Settings
+    loss: float
+    seconds: float
+    speedup: float
+
+
+class Contest:
+    """The rules. `outcome_of` makes a run, or knows its outcome already."""
+
+    def __init__(self, outcome_of: Callable[[Run], Outcome]) -> None:
+        self._outcome_of = outcome_of
+
+    def best_alone(self) -> Settings:
+        """Return the settings with which one machine reaches the lowest loss."""
+        return min(
+            CONTENDERS["alone"].candidates,
+            key=lambda each: self._outcome_of(Run("alone", each, SEARCH_SEED, STEPS)).loss,
+        )
+
+    def losses_alone(self, seed: int) -> dict[int, float]:
+        """Return one machine's loss after trainings of several lengths."""
+        settings = self.best_alone()
+        runs = [Run("alone", settings, seed, steps) for steps in STEPS_ALONE]
+        return {run.steps: self._outcome_of(run).loss for run in runs}
+
+    def speedup(self, loss: float, seconds: float, seed: int) -> float:
+        return seconds_alone(loss, self.losses_alone(seed)) / seconds
+
+    def search(self, name: str, mbps: float) -> list[Trial]:
+        """Return the trials of a rival on an uplink."""
+        contender = CONTENDERS[name]
+        runs = [Run(name, each, SEARCH_SEED, STEPS) for each in contender.candidates]
+        for each in contender.timed_candidates.get(mbps, []):
+            runs.append(Run(name, each, SEARCH_SEED, STEPS, mbps))
+        trials = []
+        for run in runs:
+            outcome = self._outcome_of(run)
+            seconds = outcome.seconds
+            if run.mbps is None:
+                seconds = calculated_seconds(run, outcome.sent_mb, mbps)
+            speedup = self.speedup(outcome.loss, seconds, SEARCH_SEED)
+            trials.append(Trial(run.settings, outcome.loss, seconds, speedup))
+        return trials
+
+    def reported_run(self, name: str, mbps: float, seed: int) -> Run:
+        """Return the run that the table shows. decent gets only the rate of one machine."""
+        if CONTENDERS[name].is_decent:
+            settings = self.best_alone()
+        else:
+            settings = max(self.search(name, mbps), key=lambda each: each.speedup).settings
+        return Run(name, settings, seed, STEPS, mbps)
