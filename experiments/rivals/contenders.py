@@ -9,8 +9,14 @@ from experiments.rivals.records import Settings
 HOSTS, STEPS, STEP_S = 4, 162, 0.8
 UPLINKS_MBPS = 9.0, 0.9
 SEARCH_SEED, REPORTED_SEED = 3, 1
-STEPS_ALONE = 20, 40, 81, 121, STEPS
-"""the trainings of one machine, between which its time for a loss is interpolated"""
+RATES_ALONE = {
+    20: (1.2e-3, 2.4e-3),
+    40: (1.2e-3, 2.4e-3),
+    81: (1.7e-3, 2.4e-3),
+    121: (1.7e-3, 2.4e-3),
+    STEPS: (1.2e-3, 1.7e-3, 2.4e-3, 3.4e-3),
+}
+"""the steps of one machine's trainings, and the rates that the search tries for each"""
 
 
 @dataclass(frozen=True)
@@ -43,9 +49,7 @@ def powersgd(rank: int, every: int, rate: float) -> Settings:
 
 
 CONTENDERS = {
-    "alone": Contender(
-        "one machine", candidates=[{"rate": rate} for rate in (1.2e-3, 1.7e-3, 2.4e-3, 3.4e-3)]
-    ),
+    "alone": Contender("one machine"),
     "all": Contender("decent's default", is_decent=True),
     "gossip": Contender("decent's gossip", is_decent=True),
     "torchft": Contender(

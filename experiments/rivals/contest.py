@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from experiments.rivals.contenders import CONTENDERS, SEARCH_SEED, STEPS, STEPS_ALONE
+from experiments.rivals.contenders import CONTENDERS, RATES_ALONE, SEARCH_SEED, STEPS
 from experiments.rivals.records import Outcome, Run, Settings
 from experiments.rivals.speedups import calculated_seconds, seconds_alone
 
@@ -25,17 +25,16 @@ class Contest:
     def __init__(self, outcome_of: Callable[[Run], Outcome]) -> None:
         self._outcome_of = outcome_of
 
-    def best_alone(self) -> Settings:
-        """Return the settings with which one machine reaches the lowest loss."""
+    def best_alone(self, steps: int) -> Settings:
+        """Return the settings with which one machine reaches the lowest loss in these steps."""
         return min(
-            CONTENDERS["alone"].candidates,
-            key=lambda each: self._outcome_of(Run("alone", each, SEARCH_SEED, STEPS)).loss,
+            ({"rate": rate} for rate in RATES_ALONE[steps]),
+            key=lambda each: self._outcome_of(Run("alone", each, SEARCH_SEED, steps)).loss,
         )
 
     def losses_alone(self, seed: int) -> dict[int, float]:
         """Return one machine's loss after trainings of several lengths."""
-        settings = self.best_alone()
-        runs = [Run("alone", settings, seed, steps) for steps in STEPS_ALONE]
+        runs = [Run("alone", self.best_alone(steps), seed, steps) for steps in RATES_ALONE]
         return {run.steps: self._outcome_of(run).loss for run in runs}
 
     def speedup(self, loss: float, seconds: float, seed: int) -> float:
@@ -60,7 +59,7 @@ class Contest:
     def reported_run(self, name: str, mbps: float, seed: int) -> Run:
         """Return the run that the table shows. decent gets only the rate of one machine."""
         if CONTENDERS[name].is_decent:
-            settings = self.best_alone()
+            settings = self.best_alone(STEPS)
         else:
             settings = max(self.search(name, mbps), key=lambda each: each.speedup).settings
         return Run(name, settings, seed, STEPS, mbps)
