@@ -12,7 +12,7 @@ SEARCH_SEED, REPORTED_SEED = 3, 1
 RATES_ALONE = {
     20: (1.2e-3, 2.4e-3),
     40: (1.2e-3, 2.4e-3),
-    81: (1.7e-3, 2.4e-3),
+    81: (1.2e-3, 1.7e-3, 2.4e-3),
     121: (1.7e-3, 2.4e-3),
     STEPS: (1.2e-3, 1.7e-3, 2.4e-3, 3.4e-3),
 }
@@ -25,9 +25,7 @@ class Contender:
     script: str = "job.py"
     is_decent: bool = False
     candidates: list[Settings] = field(default_factory=list)
-    """These are searched without sleeping or a limit, and their time on a link is calculated."""
-    timed_candidates: dict[float, list[Settings]] = field(default_factory=dict)
-    """The loss of these depends on time, so they are searched on the uplink that is their key."""
+    """the settings that the search tries"""
 
 
 def torchft(
@@ -37,10 +35,6 @@ def torchft(
 
 
 def local_updates(bits: int, every: int, delay: int, rate: float) -> Settings:
-    return locals()
-
-
-def hivemind_powersgd(rank: int, every: int, delayed: bool, rate: float) -> Settings:
     return locals()
 
 
@@ -70,7 +64,6 @@ CONTENDERS = {
             local_updates(16, 27, 25, 2.4e-3),
             local_updates(8, 162, 40, 1.2e-3),
         ],
-        timed_candidates={0.9: [hivemind_powersgd(4, 6, True, 2.4e-3)]},
     ),
     "ddp": Contender(
         "DDP with PowerSGD",

@@ -42,18 +42,13 @@ class Contest:
 
     def search(self, name: str, mbps: float) -> list[Trial]:
         """Return the trials of a rival on an uplink."""
-        contender = CONTENDERS[name]
-        runs = [Run(name, each, SEARCH_SEED, STEPS) for each in contender.candidates]
-        for each in contender.timed_candidates.get(mbps, []):
-            runs.append(Run(name, each, SEARCH_SEED, STEPS, mbps))
         trials = []
-        for run in runs:
+        for settings in CONTENDERS[name].candidates:
+            run = Run(name, settings, SEARCH_SEED, STEPS)
             outcome = self._outcome_of(run)
-            seconds = outcome.seconds
-            if run.mbps is None:
-                seconds = calculated_seconds(run, outcome.sent_mb, mbps)
+            seconds = calculated_seconds(run, outcome.sent_mb, mbps)
             speedup = self.speedup(outcome.loss, seconds, SEARCH_SEED)
-            trials.append(Trial(run.settings, outcome.loss, seconds, speedup))
+            trials.append(Trial(settings, outcome.loss, seconds, speedup))
         return trials
 
     def reported_run(self, name: str, mbps: float, seed: int) -> Run:

@@ -1,14 +1,10 @@
 """The job with hivemind. The peers know only each other, and look for no other network.
 
-With the setting `rank`, hivemind's Optimizer averages gradients with PowerSGD after about `every`
-steps, in the background if `delayed`. Otherwise the peers make local updates, and a mean of the
-parameters, in 8 or 16 `bits`, arrives after each `every` steps. It has travelled for `delay` steps.
+They make local updates. A mean of the parameters, in 8 or 16 `bits`, arrives after each `every`
+steps, and has travelled for `delay` steps.
 """
 
-import json
 import logging
-import sys
-from functools import partial
 
 import bitsandbytes  # noqa: F401  otherwise the first mean would wait for this import
 import hivemind
@@ -17,10 +13,8 @@ from hivemind.compression import (
     Float16Compression,
     SizeAdaptiveCompression,
 )
-from hivemind.optim.power_sgd_averager import PowerSGDGradientAverager
 from hivemind.optim.state_averager import TrainingStateAverager
 from host import PATIENCE, HostTraining
-from job import BATCH
 
 PATIENCE_S = PATIENCE.total_seconds()
 MATCHMAKING_S, REQUEST_S = 2.0, 1.5
@@ -32,7 +26,13 @@ CODES = {
 }
 
 
-class Peer(HostTraining):
+class WithLocalUpdates(HostTraining):
+    """Uses the averager of hivemind's Optimizer directly.
+
+    With `use_local_updates`, the Optimizer's next step waits for a mean that is on its way, even
+    with `delay_state_averaging`. Here the steps go on, which is faster.
+    """
+
     def __init__(self) -> None:
         super().__init__()
         self.dht = hivemind.DHT(
@@ -48,17 +48,6 @@ class Peer(HostTraining):
         )
         if self.me == 0:
             self.store.set("first peer", str(self.dht.get_visible_maddrs()[0]))
-
-
-class WithLocalUpdates(Peer):
-    """Uses the averager of hivemind's Optimizer directly.
-
-    With `use_local_updates`, the Optimizer's next step waits for a mean that is on its way, even
-    with `delay_state_averaging`. Here the steps go on, which is faster.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
         self.averager = TrainingStateAverager(
             dht=self.dht,
             prefix="job",
@@ -71,6 +60,8 @@ class WithLocalUpdates(Peer):
             min_matchmaking_time=MATCHMAKING_S,
             request_timeout=REQUEST_S,
             allreduce_timeout=PATIENCE_S,
+            next_chunk_timeout=30,  # without one, a broken stream stops a host for good
+            part_size_bytes=2**17,  # so that a chunk takes seconds on the slowest link
             allow_state_sharing=False,
             status_loglevel=logging.INFO,
             start=True,
@@ -85,41 +76,8 @@ class WithLocalUpdates(Peer):
             self.averager.step(wait_for_delayed_updates=True)
 
 
-class WithPowerSGD(Peer):
-    def __init__(self) -> None:
-        super().__init__()
-        self.averager = hivemind.Optimizer(
-            dht=self.dht,
-            run_id="job",
-            params=self.parameters,
-            optimizer=self.make_optimizer,
-            batch_size_per_step=BATCH // self.hosts,
-            target_batch_size=BATCH * self.settings["every"],
-            grad_averager_factory=partial(
-                PowerSGDGradientAverager,
-                averager_rank=self.settings["rank"],
-                target_group_size=self.hosts,
-                request_timeout=REQUEST_S,
-            ),
-            grad_compression=Float16Compression(),
-            delay_grad_averaging=self.settings["delayed"],
-            average_state_every=sys.maxsize,  # a mean of all parameters would fill the link
-            matchmaking_time=MATCHMAKING_S,
-            next_chunk_timeout=15,
-            tracker_opts={"default_refresh_period": 0.5, "expected_drift_peers": 0},
-            verbose=True,
-        )
-        self.optimizer = self.averager.opt  # whose rate the schedule sets
-
-    def update(self, step: int) -> None:
-        self.averager.step()
-
-    def finish(self) -> None:
-        self.averager.state_averager.step(wait_for_delayed_updates=True)
-
-
 if __name__ == "__main__":
-    peer = WithPowerSGD() if "rank" in json.loads(sys.argv[2]) else WithLocalUpdates()
+    peer = WithLocalUpdates()
     peer.run_share()
     peer.averager.shutdown()
     peer.dht.shutdown()
