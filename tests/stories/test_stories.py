@@ -114,6 +114,16 @@ def test_the_stories_in_factors_send_factors(kind: str) -> None:
         assert workers[me].context.stats.factored_values > 2 * workers[me].slots.values
 
 
+def test_a_restart_at_most_doubles_a_slow_merge() -> None:
+    calm = replace(SLOW, seed=31, steps=80, step_s=10.0)
+    merges_s = []
+    for story in calm, replace(calm, events=(Event("restart", (1,), 200, 20),)):
+        world = World(story).play(12000)
+        ends_s = [each.result_s for each in world.lives if each.result is not None]
+        merges_s.append(max(ends_s) - world.merge_s)
+    assert merges_s[1] < 2 * merges_s[0]
+
+
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_a_worker_on_a_flapping_link_makes_its_steps(seed: int) -> None:
     flaps = tuple(Event("split", (1,), at_s, 17) for at_s in range(5, 160, 20))

@@ -5,8 +5,12 @@ once, to a grid that follows the distance between the models, and each edge carr
 further loss: as the number of grid steps from its own z, compressed with deflate. The grid does not
 depend on z, so its error is noise, which a model bears far better than the loss of small changes.
 
-The payload has a checksum of the values, the exponent of the step for each group, and these
-numbers, one plane of bytes after the other. If all are below 16, a byte has two of them.
+On a coarse grid most of these numbers are 0. The others are mostly where z is close to the middle
+between two steps, and lead to the second of these. Both ends know z, so they sort the values by
+that closeness, and count the steps in that direction. So deflate needs fewer bits.
+
+The payload has a checksum of the values, and the exponent of the step for each group. Then comes a
+bit for each number that is set unless it is 0, and the other numbers in planes of bytes.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ from decent.worker.wire.messages import GROUP
 FINE = 1 / 2, 1 / 32
 """the largest step, relative to the root mean squares of the distance to z and of the values. If
 the distance was usually larger during training, as before a decay of the rate, that counts"""
-COARSE = 4.0, 1 / 4
+COARSE = 6.0, 3 / 8
 """the same for a mean that would take long"""
 FINE_BITS = 6
 COSTLY, LONG_S, SLOW_STEPS = 0.05, 10.0, 2
@@ -41,8 +45,34 @@ link on which one bit takes more than these steps."""
 WITHOUT_DISTANCE = 2**-10
 """replaces both while no edge has measured the distance; about the precision of float16"""
 CHECK_BYTES = 8
+CLASSES = 4
+"""of closeness"""
+OWN_TABLE = 256
+"""A part of the payload with so many bytes repays a Huffman table of its own."""
 SLOW = 1 / 3
 """an edge is slow if it has had less than this share of the rounds of a worker's fastest one"""
+
+
+class Grid:
+    """The multiples of `steps`, counted from those that are nearest to `z`."""
+
+    def __init__(self, z: Array, steps: Array) -> None:
+        self._steps = steps
+        offsets = z / steps
+        self._nearest = np.rint(offsets)
+        offsets -= self._nearest
+        self._directions = np.copysign(1.0, offsets)
+        classes = np.minimum(CLASSES - 1, 2 * CLASSES * np.abs(offsets)).astype(np.uint8)
+        self._order = np.argsort(classes, kind="stable")
+
+    def numbers_of(self, values: Array) -> Array:
+        numbers: Array = (values / self._steps - self._nearest) * self._directions
+        return numbers[self._order].astype(np.int64)
+
+    def values_of(self, numbers: Array) -> Array:
+        values = np.empty(numbers.size)
+        values[self._order] = numbers
+        return (values * self._directions + self._nearest) * self._steps + 0.0  # without −0
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -76,18 +106,9 @@ class GridEncoding(Encoding, ABC):
     def payload_for(
         self, peer: int, values: Array, span: slice, coded: Array, agreed: int
     ) -> Array:
-        z = self._z(peer, span, agreed)
-        steps = _steps(coded.view(np.int8), values.size)
-        numbers = (values / steps).astype(np.int64) - np.rint(z / steps).astype(np.int64)
-        folded = (numbers << 1) ^ (numbers >> 63)  # 0, −1, 1, … become 0, 1, 2, …
-        width = max(1, -(-int(folded.max()).bit_length() // 8))
-        planes: Array = folded.view(np.uint8).reshape(-1, 8).T[:width]
-        if folded.max() < 16 and values.size > 1:  # two to a byte, so that deflate needs fewer bits
-            planes = np.append(planes, np.uint8(0))
-            planes = planes[:-1:2] | planes[1::2] << 4
-        deflate = zlib.compressobj(1, wbits=RAW_DEFLATE, strategy=zlib.Z_RLE)
+        grid = Grid(self._z(peer, span, agreed), _steps(coded.view(np.int8), values.size))
         check = m.checksum(values).to_bytes(CHECK_BYTES, "little")
-        data = check + coded.tobytes() + deflate.compress(planes.tobytes()) + deflate.flush()
+        data = check + coded.tobytes() + _pack(grid.numbers_of(values))
         if len(data) < values.nbytes:
             return np.frombuffer(data, np.uint8)
         return values.copy().view(np.uint8)
@@ -100,15 +121,13 @@ class GridEncoding(Encoding, ABC):
     ) -> Array | None:
         if payload.nbytes == size * dtype.itemsize:
             return payload.view(dtype)
-        z = self._z(peer, span, agreed)
         exponents = self.coded_in(payload, size).view(np.int8)
-        folded = _unpack(payload[CHECK_BYTES + exponents.size :], size)
-        if folded is None:
-            return None
-        steps = _steps(exponents, size)
         with np.errstate(over="ignore", invalid="ignore"):
-            numbers = ((folded >> 1) ^ -(folded & 1)) + np.rint(z / steps).astype(np.int64)
-            values: Array = (numbers * steps).astype(dtype)
+            grid = Grid(self._z(peer, span, agreed), _steps(exponents, size))
+            numbers = _unpack(payload[CHECK_BYTES + exponents.size :], size)
+            if numbers is None:
+                return None
+            values = grid.values_of(numbers).astype(dtype)
         if m.checksum(values) != int.from_bytes(payload[:CHECK_BYTES].tobytes(), "little"):
             self._on_other_z(peer)
             return None
@@ -138,7 +157,7 @@ class EdgeEncoding(GridEncoding):
             if edge.peer.state != "dead" and not is_free(peer) and edge.model.is_settled
         }
         if not usual:
-            return WITHOUT_DISTANCE * _group_sizes(values)
+            return (FINE[1] if self._is_costly() else WITHOUT_DISTANCE) * _group_sizes(values)
         peer = max(usual, key=usual.__getitem__)
         distance = np.maximum(usual[peer], _group_sizes(values - self._z(peer, span, 0)))
         return _steps_within(COARSE if self._is_costly() else FINE, distance, values)
@@ -161,6 +180,7 @@ class EdgeEncoding(GridEncoding):
         most = max((edge.round for edge in edges.values()), default=0)
         me = self.gossip.context.me
         slow = [peer for peer, edge in edges.items() if edge.round < SLOW * most]
+        slow += [peer for peer, edge in self.gossip.edges.items() if not edge.model.is_settled]
         return [(min(me, peer), max(me, peer)) for peer in slow]
 
     def for_newcomer(self, chunk: int) -> Array:
@@ -230,17 +250,36 @@ def _steps(exponents: Array, size: int) -> Array:
     return steps
 
 
+def _pack(numbers: Array) -> bytes:
+    is_set = numbers != 0
+    others = -numbers[is_set]
+    folded = ((others << 1) ^ (others >> 63)) - 1  # 1, −1, 2, … become 0, 1, 2, …
+    width = max(1, -(-int(folded.max(initial=0)).bit_length() // 8))
+    planes = folded.view(np.uint8).reshape(-1, 8).T[:width]
+    deflate = zlib.compressobj(1, wbits=RAW_DEFLATE, strategy=zlib.Z_RLE)
+    data = []
+    for part in *np.array_split(np.packbits(is_set), CLASSES), *planes:
+        data.append(deflate.compress(part.tobytes()))
+        if part.size >= OWN_TABLE:
+            data.append(deflate.flush(zlib.Z_BLOCK))
+    return b"".join([*data, deflate.flush()])
+
+
 def _unpack(compressed: Array, size: int) -> Array | None:
-    """Return the `size` integers whose planes of bytes are `compressed`, or None if malformed."""
+    """Return the `size` numbers that `_pack` has `compressed`, or None if they are malformed."""
     inflate = zlib.decompressobj(RAW_DEFLATE)
     try:
-        planes = np.frombuffer(inflate.decompress(compressed.tobytes(), 8 * size + 1), np.uint8)
+        data = np.frombuffer(inflate.decompress(compressed.tobytes(), 9 * size + 1), np.uint8)
     except zlib.error:
         return None
-    if planes.size == (size + 1) // 2 < size:
-        planes = np.stack([planes & 15, planes >> 4], 1).ravel()[:size]
-    if not inflate.eof or planes.size % size or not 0 < planes.size <= 8 * size:
+    bits, planes = np.split(data, [-(-size // 8)])
+    positions = np.flatnonzero(np.unpackbits(bits)[:size])
+    width = planes.size // max(1, positions.size)
+    if not inflate.eof or width > 8 or planes.size != width * positions.size:
         return None
-    integers = np.zeros(size, np.int64)
-    integers.view(np.uint8).reshape(-1, 8).T[: planes.size // size] = planes.reshape(-1, size)
-    return integers
+    folded = np.zeros(positions.size, np.int64)
+    folded.view(np.uint8).reshape(-1, 8).T[:width] = planes.reshape(width, positions.size)
+    folded += 1
+    numbers = np.zeros(size, np.int64)
+    numbers[positions] = -((folded >> 1) ^ -(folded & 1))
+    return numbers

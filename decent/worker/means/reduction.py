@@ -117,16 +117,24 @@ def spanning_trees(
 ) -> list[Tree]:
     """Return up to `MAX_TREES` spanning trees, over which an all-reduce spreads its chunks.
 
-    Other messages use the first. If the dead workers cut the graph, there is only one tree, so that
-    few workers without an edge have to connect.
+    Other messages use the first of those that avoid no edges. If the dead workers cut the graph,
+    there is only one tree, so that few workers without an edge have to connect.
     """
     first = spanning_tree(topology, dead, slow=slow)
     neighbours = _edges_without(topology, dead)
     for worker, parent in first.items():
         if parent is not None and parent not in neighbours(worker):
             return [first]
-    roots = sorted(first)[1:MAX_TREES]
-    return [first, *(spanning_tree(topology, dead, root, slow) for root in roots)]
+    # A worker with only slow edges is no root, or it would send its chunks over all of them.
+    roots = [
+        worker
+        for worker in sorted(first)
+        if any(
+            k in first and (min(worker, k), max(worker, k)) not in slow for k in neighbours(worker)
+        )
+    ]
+    roots = (roots or sorted(first))[:MAX_TREES]
+    return [spanning_tree(topology, dead, root, slow) for root in roots]
 
 
 class TreePosition(NamedTuple):
@@ -208,6 +216,7 @@ class TreeAllReduce:
         self._encoded: dict[int, Array] = {}  # chunk → its bytes, if its values were encoded
         self._agreed = 0  # once begun: the checksum of the reference that all workers have, or 0
         self._floor = 0
+        self._is_outdone = False  # this worker's model is behind that of another in the mean
         self._begun_at = 0.0, 0  # the time, and the chunks that it had then
         self._fetched_of: tuple[int, ...] | None = None  # the dead workers of a held result
         self._use_tree(self.dead)
@@ -532,8 +541,10 @@ class TreeAllReduce:
             payload = self._encode_chunk(peer, chunk)
             self._send(peer, m.Result, payload, of=self._result_dead, weight=self.total, **fields)
         else:
-            weight = self._sum_to_mean(chunk)
-            self._send(peer, m.Partial, self._encode_chunk(peer, chunk), weight=weight, **fields)
+            is_leaf = not self._place_in_tree(chunk).children
+            weight = 0.0 if is_leaf and self._is_outdone else self._sum_to_mean(chunk)
+            payload = self._encode_chunk(peer, chunk) if weight else np.zeros(1, np.uint8)
+            self._send(peer, m.Partial, payload, weight=weight, **fields)
 
     def _encode_chunk(self, peer: int, chunk: int) -> Array:
         """Return the bytes of a chunk for `peer`: encoded, or the values themselves."""
@@ -608,7 +619,10 @@ class TreeAllReduce:
             return False
         size = self._values[span].size
         dtype = self._values.dtype
-        values = self.encoding.decode(payload, span, size, dtype, message.reference, message.src)
+        values: Array | None = np.zeros(1, dtype)  # a mean without weight is not sent
+        if message.weight or isinstance(message, m.Result):
+            reference = message.reference
+            values = self.encoding.decode(payload, span, size, dtype, reference, message.src)
         if values is None:
             return False
         self._send(message.src, m.Taken, chunk=chunk, asked_s=message.asked_s)
@@ -656,7 +670,8 @@ class TreeAllReduce:
         self.rounded = None
         self._floor = floor
         staleness = self.context.staleness
-        self.is_behind = self.is_of_models and (staleness.is_behind or staleness.reached < floor)
+        self._is_outdone = self.is_of_models and staleness.reached < floor
+        self.is_behind = self._is_outdone or (self.is_of_models and staleness.is_behind)
         self._keep_chunks(min(kept, self._kept))
         self._begun_at = self.context.now_s, self._kept
         if not self._kept:
@@ -711,16 +726,13 @@ class TreeAllReduce:
             values /= values.dtype.type(total or 1.0)
         else:
             values[:] = self.vector[span]
-        # only a worker with a weight can count what is rounded off, unless the values do not count
+        # only a worker with a weight can count what is rounded off
         workers = self.topology.n - len(self.dead)
         is_light = self.round >= FIRST_MEAN and self.weight < LIGHT * total / workers
-        may_round = (self.weight and not is_light) or (
-            self.verdict.leaves_out(self.me) and not total
-        )
+        may_round = self.weight and not is_light
         encoded = self.encoding.encode(values, span, self._agreed) if may_round else None
         if encoded is not None:
-            if self.weight:
-                self._absorb_rounding_error(chunk, encoded.values, total)
+            self._absorb_rounding_error(chunk, encoded.values, total)
             values[:] = encoded.values
             self._encoded[chunk] = encoded.payload
         return total
