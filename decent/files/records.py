@@ -111,7 +111,7 @@ class Account(TypedDict):
     means: NotRequired[tuple[int, int]]
     """the means over all workers that were completed, and that the schedule has asked for"""
     factors: NotRequired[tuple[float, float]]
-    """the share of gossip's exchanges that were in low-rank factors, and their bits for a value"""
+    """the share of the exchanges that were in low-rank factors, and their bits for a value"""
     unreached: NotRequired[list[int]]
     """workers of other machines that the merge went without, and that may still be running"""
     lost_steps: NotRequired[int]

@@ -171,13 +171,17 @@ class Stats(Checkpointed):
     skipped: Counter[str] = field(default_factory=Counter)  # reason → contacts that were skipped
     unreached: list[int] = field(default_factory=list)
     """workers that were not there for the merge, and are not known to have stopped"""
-    factored_values: int = 0  # those of `values_mixed` that it has sent as low-rank factors
+    values_sent: int = 0  # in the pieces for which continuous means have sent an update
+    factored_values: int = 0  # those of these or of `values_mixed` that were in low-rank factors
     factor_bytes: int = 0  # for these
     compressor_error: float = 0.0  # of a user's compressor in gossip, relative to its input
-    link_bits: float = 0.0  # per parameter and step, as continuous means have last measured
     mean_share: float = 0.0  # how much it has of the mean that is under way; 0 without one
     mean_left_s: float = 0.0  # until it has all
     lost_steps: int = 0  # of the run, that the merged model lacks because their workers were lost
+
+    def count_factors(self, values: int, nbytes: int) -> None:
+        self.factored_values += values
+        self.factor_bytes += nbytes
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Take the stored counters, except those that no longer exist."""

@@ -20,9 +20,9 @@ class Costs(NamedTuple):
     """to make a dense update"""
     receive_s: float = 1.5e-9
     """to apply a dense update of a peer"""
-    factors_s: float = 15e-9
+    factors_s: float = 4e-9
     """for an exchange of gossip in factors of the lowest rank"""
-    factor_bit_s: float = 60e-9
+    factor_bit_s: float = 30e-9
     """and for each bit that these take for a value"""
 
     def in_factors_s(self, bits: float) -> float:

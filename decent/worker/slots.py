@@ -27,7 +27,7 @@ from decent.worker.instrument import DenseUpdate, Instrument
 
 Array = np.ndarray[Any, Any]
 DenseChange = Sequence[tuple[DenseUpdate, float]]
-"""updates that are added one after the other, each with its factor"""
+"""updates that are added one after the other, each with its factor; none for another code"""
 
 SAFE_SCALE = 1e-3
 """coefficients from this to its inverse may scale a difference without overflow in float32"""
@@ -285,7 +285,7 @@ class Slots:
 
         There must be no other slot.
         """
-        for chunk, part in self.group_by_chunk(positions):
+        for chunk, part in self.group_by_chunk(positions) if positions.size else ():
             self.before_sparse_change(chunk, positions[part])
             self.instrument.on_sparse(chunk, positions[part], values[part])
         self.array[0][positions] += values

@@ -22,7 +22,7 @@ from decent.simulation.network import Network
 from decent.topology import Link
 from decent.transport import configured
 from decent.worker import Driver, Packet, Worker
-from decent.worker.gossip import blocks
+from decent.worker.codes import tensors
 from decent.worker.slots import Array
 from decent.worker.wire.messages import GROUP, Beat, Mix, Partial, Site, Training
 from tests.stories.story import BITS_PER_S, FOREVER, PAST_S, Event, Story
@@ -36,7 +36,7 @@ LAST_RATE = 0.2
 LARGE = {"chunk": GROUP, "gossip_piece": 4 * GROUP, "merges_whole": False}
 """On limited links, a model of 4,096 values gets the pieces of a large one."""
 MATRICES = ((32, 32),) * 4
-"""With an odd seed, its pieces count as wide matrices, so that gossip can send factors."""
+"""With an odd seed, its pieces count as wide matrices, so that workers can send factors."""
 CALM = {"beat_s": 2.5, "silent_s": 6.0, "retry_s": 5.0}
 SLOW = {"beat_s": 5.0, "silent_s": 11.0, "dead_s": 30.0, "retry_s": 10.0, "retry_least_s": 4.0}
 LOSSY = {"loss": 0.02, "duplicate": 0.02, "jitter": 0.4}
@@ -216,7 +216,7 @@ class World:
         limits: dict[str, Any] = {}
         if story.link != "fast":
             limits |= LARGE
-            if story.method == "gossip":
+            if story.method == "gossip" or (story.method == "all" and story.seed % 2):
                 limits["dense_from"] = 0
         if not story.quick_beats:
             limits |= SLOW if story.link == "slow" else CALM
@@ -235,7 +235,7 @@ class World:
         trace: list[dict[str, Any]] = []
         driver = Driver(epoch, record=lambda each: each["event"] == "fault" and trace.append(each))
         schedule = config.make_schedule()
-        with patch.object(blocks, "WIDE", 32):
+        with patch.object(tensors, "WIDE", 32):
             worker = Worker(me, self._topology, dynamics, schedule, state, self._settings, driver)
         worker.run_progress.training = Training(self.story.steps)
         if self.story.private:

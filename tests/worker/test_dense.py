@@ -23,6 +23,7 @@ from decent.worker import Worker
 from decent.worker.codes import dense
 from decent.worker.codes.common import UNIT, CommonModel
 from decent.worker.codes.dense import Changes
+from decent.worker.continuous.replica import Pieces
 from decent.worker.costs import Costs, run_here
 from decent.worker.slots import Array, Slots
 
@@ -161,19 +162,19 @@ def test_the_result_is_the_mean_of_all_steps(data: st.DataObject, n: int, whole:
     assert whole or bytes_of(c, "partial", "result", "values") == 0
 
 
-@pytest.mark.parametrize("has_dense_pieces", [True, False], ids=["new", "begun by 0.5.0"])
+@pytest.mark.parametrize("pieces", [Pieces.DENSE, Pieces.SPARSE], ids=["new", "begun by 0.5.0"])
 @pytest.mark.parametrize("fault", ["resume", "join"])
-def test_a_run_keeps_its_pieces(fault: str, has_dense_pieces: bool) -> None:
+def test_a_run_keeps_its_pieces(fault: str, pieces: Pieces) -> None:
     limits = replace(DENSE, merges_whole=fault == "resume")
     if fault == "resume":
         c = workers(2, faults=[lose(0.1), resume(8.0)], checkpoint_every=5, limits=limits)
     else:
         c = workers(2, faults=[kill(1, 1.0), rejoin(1, 3.0)], limits=limits)
     for worker in c.workers.values():
-        means(worker).replica.divide_model(has_dense_pieces)
+        means(worker).replica.divide_model(pieces)
         means(worker).replica.begin_history(0)
     result = merged(c)
-    assert len(means(c.workers[1]).replica.common.spans) == (4 if has_dense_pieces else 1)
+    assert len(means(c.workers[1]).replica.common.spans) == (4 if pieces else 1)
     assert dense_share(c) > 0
     if fault == "resume":
         assert np.std(result - mean_walk(2)) < 1e-6

@@ -1,4 +1,4 @@
-"""Gossip's code for slow links: low-rank factors, when they are chosen, and the coarse merge."""
+"""The code for slow links: low-rank factors, when they are chosen, and the coarse merge."""
 
 from __future__ import annotations
 
@@ -19,17 +19,20 @@ from decent.errors import ProtocolError
 from decent.observe.audit.balance import audit
 from decent.observe.terminal.account import account_for
 from decent.schedule import stream
-from decent.testing import Cluster, Network
+from decent.simulation.cluster import Pace
+from decent.testing import Cluster, Network, kill, rejoin, resume, step_faults
 from decent.topology import Link, family
 from decent.worker import Worker
-from decent.worker.codes import dense
+from decent.worker.codes import dense, factors
+from decent.worker.codes.tensors import Block, Tensors
+from decent.worker.continuous.replica import Pieces
 from decent.worker.costs import Costs
-from decent.worker.gossip import factors, rounding
-from decent.worker.gossip.blocks import Block, Tensors
+from decent.worker.gossip import rounding
 from decent.worker.gossip.edge import RESOLUTION
 from decent.worker.slots import Array
 
 from .common import examples
+from .test_continuous import bytes_of, make, means, merged
 from .test_gossip import LIMITS, assert_edges_agree, exchanges, gossip, models, troubles
 
 SHAPES = (128, 160), (160,), (130, 16, 3, 3)
@@ -46,12 +49,15 @@ def change(rows: int, columns: int, *seed: int) -> Array:
     return (STEP * left @ random.normal(size=(rank, columns))).astype(np.float32)
 
 
-def round_trip(matrix: Array, bits: float) -> tuple[Array, int]:
+def round_trip(
+    matrix: Array, bits: float, encoder: factors.Encoder | None = None
+) -> tuple[Array, int]:
     blocks = [Block(0, *matrix.shape)]
-    encoded = factors.encode(matrix.ravel(), blocks, bits, RESOLUTION)
+    encoded = (encoder or factors.Encoder(blocks)).encode(matrix.ravel(), bits, RESOLUTION)
     assert encoded is not None
-    payload, removed = encoded
+    payload, own, removed = encoded
     sent = factors.decode(payload, blocks).part(0, matrix.size, RESOLUTION).reshape(matrix.shape)
+    assert np.array_equal(own.part(0, matrix.size, RESOLUTION), sent.ravel())
     squared = float(np.sum(matrix.astype(float) ** 2))
     assert removed == pytest.approx(carried(matrix, sent) * squared, rel=0.01, abs=1e-12)
     return sent, payload.size
@@ -119,7 +125,7 @@ def test_factors_carry_nearly_as_much_as_the_svd(shape: Any, bits: float, size: 
     matrix = change(*shape) * np.float32(size)
     sent, nbytes = round_trip(matrix, bits)
     squares = np.linalg.svd(matrix, compute_uv=False) ** 2
-    best = squares[: factors.rank_for(Block(0, *shape), bits)].sum() / squares.sum()
+    best = squares[: factors.Encoder([]).rank_for(Block(0, *shape), bits)].sum() / squares.sum()
     assert carried(matrix, sent) > 0.8 * best
     assert 8 * nbytes / matrix.size < 1.7 * bits
 
@@ -165,7 +171,7 @@ def test_an_odd_matrix_gets_closer(name: str) -> None:
 
 def test_a_pruned_matrix_is_left_to_a_code_with_zeros() -> None:
     pruned = change(200, 200) * (stream(0, "mask").random((200, 200)) < 0.5)
-    assert factors.encode(pruned.ravel(), [Block(0, 200, 200)], 0.1, RESOLUTION) is None
+    assert factors.Encoder([Block(0, 200, 200)]).encode(pruned.ravel(), 0.1, RESOLUTION) is None
 
 
 def payload_of(rank: int, scale: float, integers: Array) -> Array:
@@ -192,11 +198,43 @@ def test_every_accepted_product_is_that_of_exact_integers(
     assert rank * largest**3 >= factors.EXACT
 
 
+@given(ANY_SHAPES.filter(lambda shapes: sum(map(math.prod, shapes))), st.data())
+def test_sums_samples_and_parts_agree(shapes: list[tuple[int, ...]], data: st.DataObject) -> None:
+    blocks = Tensors(shapes).blocks
+    size = sum(each.size for each in blocks)
+    vectors = []
+    for seed, bits in enumerate((1.0, 4.0)):
+        encoded = factors.Encoder(blocks).encode(change(1, size, seed).ravel(), bits, RESOLUTION)
+        assert encoded is not None
+        vectors.append(encoded[1])
+    one, other = vectors
+    values, others = (each.part(0, size, 1) for each in vectors)
+    start, stride = data.draw(st.integers(0, size - 1)), data.draw(st.integers(1, 50))
+    np.testing.assert_allclose(one.sample(start, stride, 1), values[start::stride], atol=1)
+    integers = np.zeros(size, data.draw(st.sampled_from([np.int32, np.int64])))
+    floats = np.zeros(size, np.float32)
+    factors.add(integers, floats, (one, 1, 2), (other, 0.3, -1))
+    np.testing.assert_allclose(floats, 2 * values - others, atol=2)
+    other.scaled(0.3).add_to(integers, -1)
+    assert np.array_equal(integers, values)
+
+
+def test_an_encoder_finds_a_change_that_its_earlier_directions_hide() -> None:
+    encoder = factors.Encoder([Block(0, 200, 200)])
+    for columns in slice(0, 100), slice(100, 200):
+        matrix = np.zeros((200, 200), np.float32)
+        matrix[:, columns] = change(200, 3) @ change(3, 100) / STEP
+        left = matrix.copy()
+        for _ in range(4):
+            left -= round_trip(left, 0.1, encoder)[0]
+        assert np.linalg.norm(left) < 0.2 * np.linalg.norm(matrix)
+
+
 @examples(300)
 @given(st.data())
 def test_a_damaged_payload_is_refused_or_finite(data: st.DataObject) -> None:
     blocks = Tensors([(20, 30), (30,)]).blocks
-    encoded = factors.encode(change(1, 630).ravel(), blocks, 1.0, RESOLUTION)
+    encoded = factors.Encoder(blocks).encode(change(1, 630).ravel(), 1.0, RESOLUTION)
     assert encoded is not None
     damaged = bytearray(encoded[0][: data.draw(st.integers(0, 2 * encoded[0].size))])
     for at, byte in data.draw(st.lists(st.tuples(st.integers(0, 40), st.integers(0, 255)))):
@@ -330,3 +368,82 @@ def test_a_merge_that_would_take_long_is_coarser(monkeypatch: pytest.MonkeyPatch
         assert error < (2 if is_coarse else 0.5) * np.std(models(c)[0] - models(c).mean(0))
         assert len(shares) > 5
     assert ends_s[1] < ends_s[0] / 2
+
+
+@given(st.integers(1, 5000), st.integers(-3, 50), st.booleans(), st.integers(0, 99))
+def test_any_values_on_a_grid_arrive_unchanged(
+    size: int, bits: int, has_z: bool, seed: int
+) -> None:
+    random = stream(seed, "grid")
+    steps = 2.0 ** random.integers(-9, 0, size)
+    z = random.normal(size=size) if has_z else np.zeros(1)
+    values = np.rint(z / steps + random.uniform(-1, 1, size) * 2.0**bits) * steps
+    grid = rounding.Grid(z, steps)
+    payload = np.frombuffer(rounding._pack(grid.numbers_of(values)), np.uint8)
+    numbers = rounding._unpack(payload, size)
+    assert numbers is not None
+    assert np.array_equal(grid.values_of(numbers), values)
+    assert rounding._unpack(payload[:-1], size) is None
+
+
+# the default
+
+
+def all_to_all(n: int, steps: int, bits: float, **options: Any) -> Cluster:
+    """Do as `workers`, with continuous means."""
+    options.setdefault("shapes", SHAPES)
+    options.setdefault("limits", replace(LIMITS, chunk=2048, dense_from=0))
+    initial = np.tile(stream(0, "initial").normal(size=VALUES), (n, 1)).astype(np.float32)
+    paces = [Pace(1.0, 0.05)] * n
+    return make(
+        n, learn, initial=initial, steps=steps, uplink_bps=bits * VALUES, paces=paces, **options
+    )
+
+
+@pytest.mark.parametrize(
+    ("bits", "costs", "has_factors"),
+    [
+        (0.3, Costs(), True),
+        (0.3, Costs(factors_s=20 / VALUES), False),
+        (1.5, Costs(), False),
+        (30, Costs(), False),
+    ],
+    ids=["slow", "slow processor", "one bit", "fast"],
+)
+def test_the_default_chooses_factors_as_gossip_does(
+    bits: float, costs: Costs, has_factors: bool
+) -> None:
+    limits = replace(LIMITS, chunk=2048, dense_from=0, costs=costs)
+    c = all_to_all(2, 60, bits, limits=limits).run(60)
+    assert share_in_factors(c) == pytest.approx(float(has_factors), abs=0.2)
+
+
+@examples(3)
+@given(st.data(), st.integers(2, 3))
+def test_the_default_in_factors_ends_with_the_mean_of_all_steps(
+    data: st.DataObject, n: int
+) -> None:
+    ledgers: dict[int, Any] = {}
+    c = all_to_all(n, 20, 0.45, faults=data.draw(step_faults(n, 10)), ledgers=ledgers)
+    alone = [models(c)[me] + sum(STEPS[me, k % 8] for k in range(20)) for me in range(n)]
+    np.testing.assert_allclose(merged(c), np.mean(alone, 0), atol=1e-5)
+    assert share_in_factors(c)
+    for worker in c.workers.values():
+        worker.close(c.now_s)
+    assert audit(ledgers).findings == []
+
+
+@pytest.mark.parametrize("pieces", [Pieces.FACTORS, Pieces.DENSE], ids=["new", "begun by 0.9.0"])
+@pytest.mark.parametrize("fault", ["resume", "join"])
+def test_the_default_sends_factors_in_the_pieces_that_it_has(fault: str, pieces: Pieces) -> None:
+    faults = [resume(15.0)] if fault == "resume" else [kill(1, 3.0), rejoin(1, 6.0)]
+    limits = replace(LIMITS, chunk=2048, beat_s=2.0, silent_s=6.0, merges_whole=False)
+    steps, every = (30, 5) if fault == "resume" else (150, 0)
+    c = all_to_all(2, steps, 0.4, faults=faults, checkpoint_every=every, limits=limits)
+    for worker in c.workers.values():
+        means(worker).replica.divide_model(pieces)
+        means(worker).replica.begin_history(0)
+    merged(c)
+    assert [means(each).replica.pieces for each in c.workers.values()] == [pieces] * 2
+    assert c.workers[1].context.stats.factored_values > VALUES
+    assert bool(bytes_of(c, "values")) == (fault == "join")

@@ -46,7 +46,8 @@ def account_for(results: Sequence[WorkerResult], here: Collection[int] = ()) -> 
     if due := max((each.get("means_due") or 0 for each in stats.values()), default=0):
         account["means"] = max(each.get("means") or 0 for each in stats.values()), due
     if factored := sum(each.get("factored_values", 0) for each in stats.values()):
-        share = factored / sum(each["values_mixed"] for each in stats.values())
+        sent = sum(each["values_mixed"] + each.get("values_sent", 0) for each in stats.values())
+        share = factored / sent
         bits = 8 * sum(each.get("factor_bytes", 0) for each in stats.values()) / factored
         account["factors"] = round(share, 3), round(bits, 3)
     unreached = {k for me in stats.keys() & {*here} for k in stats[me].get("unreached", ())}

@@ -19,12 +19,11 @@ from decent.schedule import stream
 from decent.system import WINDOWS
 from decent.system.tuning import keep_freed_memory
 from decent.worker import Limits
-from decent.worker.codes import dense, sparse
+from decent.worker.codes import dense, factors, sparse
 from decent.worker.codes.common import PIECE, WIDER
+from decent.worker.codes.tensors import Block, Tensors
 from decent.worker.continuous.budget import FILL
-from decent.worker.costs import Costs
-from decent.worker.gossip import factors
-from decent.worker.gossip.blocks import Block, Tensors
+from decent.worker.costs import Costs, run_here
 
 SAMPLE = WIDER * PIECE
 """the most values on which costs are measured"""
@@ -47,7 +46,7 @@ def calibrate(spec: CommunicatorSpec) -> CommunicatorSpec:
     gc.freeze()  # so that the collections below are short
     threads = _useful_threads(spec.values, spec.threads)
     costs = measure_costs(spec.values, threads)
-    if method == "gossip" and Tensors(spec.settings.shapes).are_mostly_wide:
+    if Tensors(spec.settings.shapes).are_mostly_wide:
         costs = with_factors(costs)
     settings = replace(spec.settings, limits=replace(limits, costs=costs))
     return replace(spec, settings=settings, threads=threads)
@@ -89,23 +88,28 @@ def measure_costs(values: int, threads: int, sample: int = SAMPLE) -> Costs:
 
 
 def with_factors(costs: Costs) -> Costs:
-    """Return `costs` with those of gossip in factors."""
-    few_s, many_s = (min(_factors_s(bits) for _ in range(ROUNDS)) for bits in (FEW_BITS, MANY_BITS))
+    """Return `costs` with those of an exchange in factors."""
+    few_s, many_s = map(_factors_s, (FEW_BITS, MANY_BITS))
     bit_s = max(few_s, (many_s - few_s) / (MANY_BITS - FEW_BITS))
-    return costs._replace(factors_s=few_s + costs.send_s + costs.receive_s, factor_bit_s=bit_s)
+    memory_s = costs.receive_s  # of which the matrix that is timed in the cache shows nothing
+    return costs._replace(factors_s=few_s + memory_s, factor_bit_s=bit_s)
 
 
 def _factors_s(bits: float) -> float:
     """Return the time for each value to encode a matrix, and to add both halves to z and to x."""
     clock = time.perf_counter if WINDOWS else time.thread_time
-    values = stream(0, "steps").random(MATRIX.size, np.float32) - np.float32(0.5)
-    start_s = clock()
-    encoded = factors.encode(values, [MATRIX], bits, 1e-9)
-    assert encoded is not None
-    vector = factors.decode(encoded[0], [MATRIX])
-    for _ in range(4):
-        vector.add_to(values)
-    return (clock() - start_s) / MATRIX.size
+    own = stream(0, "steps").random(MATRIX.size, np.float32) - np.float32(0.5)
+    common = np.zeros(MATRIX.size, np.int32)
+    encoder = factors.Encoder([MATRIX])
+    times_s = []
+    for _ in range(1 + ROUNDS):
+        start_s = clock()
+        encoded = encoder.encode(dense.Changes.between(own, common, 0, run_here).values, bits, 1e-6)
+        assert encoded is not None
+        payload, ours, _ = encoded
+        factors.add(common, own, (ours, 1, 0), (factors.decode(payload, [MATRIX]), 1, 0))
+        times_s.append(clock() - start_s)
+    return min(times_s) / MATRIX.size
 
 
 def _seconds_per_value(

@@ -35,8 +35,6 @@ from decent.runtime.shared.shared_state import SharedState
 from decent.system.children import Parent
 from decent.worker import CheckpointSpan, Driver, Packet, TreeAllReduce, Worker
 from decent.worker.continuous.means import ContinuousMeans
-from decent.worker.gossip.blocks import Tensors
-from decent.worker.gossip.choice import advise_gossip
 from decent.worker.lockstep import Lockstep
 from decent.worker.slots import copy_in_slices
 
@@ -44,8 +42,6 @@ LINGER_S = 10.0
 """how long a worker that has the merged model stays for others that still need it"""
 AWAITED_S = 20.0
 """after this time training is told whose parcels it waits for, and again each time it has passed"""
-LEAST_ROUNDS = 20
-"""of continuous means, in which they find the rate of their links"""
 PUBLISH_S = 0.1
 """between two updates of the counters that the training process reads"""
 
@@ -102,7 +98,6 @@ class Communicator:
         self._leaving = False  # whether to send `Left` when the last exchanges are complete
         self._own_model = OwnModel.NOT_NEEDED
         self._logged = set[str]()  # the topics of `_log_once`
-        self._suits_factors = Tensors(spec.settings.shapes).are_mostly_wide
         self._close_at_s = math.inf
         self._publish_at_s = -math.inf
         self._name_awaited_at_s = math.inf
@@ -388,7 +383,6 @@ class Communicator:
             for finding in self._connection_events():
                 finding.deliver_to(self.worker)
             self._log_excluded_workers()
-            self._log_advice()
 
     def _log_excluded_workers(self) -> None:
         """Log, once for each worker, that its updates are left out of the average as outliers."""
@@ -398,12 +392,6 @@ class Communicator:
                 f"worker {worker} changes the model far more than the others, so its changes are "
                 "left out. Check its learning rate and its data",
             )
-
-    def _log_advice(self) -> None:
-        """Log once that gossip would do better, if that is so."""
-        stats = self.worker.context.stats
-        if self._suits_factors and stats.means >= LEAST_ROUNDS:
-            self._log_once("links", advise_gossip(stats.link_bits))
 
     def _log_once(self, topic: str, text: str) -> None:
         if text and topic not in self._logged:

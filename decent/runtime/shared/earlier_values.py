@@ -120,7 +120,8 @@ class EarlierValues:
         changed = np.count_nonzero(self._changed[part])
         if self._form[0] == NOTHING:
             return None
-        if self._form[0] == CODED and not self._chunk % (32 * GROUP):  # no word has two chunks
+        has_whole_words = not self._chunk % (32 * GROUP)
+        if self._form[0] == CODED and change and has_whole_words:
             self._keep_codes(chunks, change)
             return None
         if changed and (changed < len(chunks) or np.count_nonzero(self._lengths[part])):

@@ -25,7 +25,7 @@ from torch import Tensor
 from decent.errors import ConfigError
 from decent.simulation.rounds.encoding import Encoding
 from decent.worker.codecs import Codec, Sign, TopK
-from decent.worker.gossip.blocks import Shapes
+from decent.worker.codes.tensors import Shapes
 
 Ints = NDArray[np.int64]
 DENSE_SHARE = 0.05

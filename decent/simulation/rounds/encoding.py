@@ -14,7 +14,7 @@ from torch import Tensor
 
 from decent.errors import ProtocolError
 from decent.worker.codecs import Array, Codec, DType, EncodedChunk, Sign, TopK
-from decent.worker.gossip.blocks import Shapes, Tensors
+from decent.worker.codes.tensors import Shapes, Tensors
 from decent.worker.gossip.compressor import Compressed, describe_large_error
 
 POSITION = np.dtype(np.uint32)

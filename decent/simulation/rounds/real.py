@@ -18,7 +18,7 @@ from decent.simulation.rounds.channel import (
 )
 from decent.simulation.rounds.encoding import Encoding, numpy_dtype
 from decent.worker.codecs import Array, Codec
-from decent.worker.gossip.blocks import Shapes
+from decent.worker.codes.tensors import Shapes
 from decent.worker.parcels import LAST_LABEL
 
 Exchange = Callable[[Mapping[int, bytes], Sequence[int], int], dict[int, bytes]]

@@ -14,10 +14,13 @@ from collections.abc import Callable
 import numpy as np
 
 from decent.errors import ModelError
+from decent.worker.codes import dense, factors
 from decent.worker.codes.dense import Changes, DenseVector
+from decent.worker.codes.factors import FactorVector
 from decent.worker.codes.sparse import SparseVector
+from decent.worker.codes.tensors import Tensors
 from decent.worker.costs import RunLoop, run_here
-from decent.worker.slots import BLOCK, Array, Slots
+from decent.worker.slots import BLOCK, Array, DenseChange, Slots
 
 UNIT = 2.0**-28
 """the resolution, which is that of float32 for a value of 0.05"""
@@ -29,6 +32,8 @@ MOST_CHUNKS = 16
 """the most chunks in a piece"""
 WIDER = 4
 """Pieces for the dense code may be so many times as large, because each costs a fixed time."""
+
+Vector = DenseVector | FactorVector | SparseVector
 
 
 def widest_piece(chunk: int) -> int:
@@ -44,18 +49,23 @@ class CommonModel:
     """
 
     def __init__(self, slots: Slots, run: RunLoop | None = None, least_pieces: int = 0) -> None:
-        self._run = run
+        self.run = run
         self._slots = slots
         step = max(1, min(MOST_CHUNKS, PIECE // slots.chunk))
         if least_pieces:
             step = min(widest_piece(slots.chunk), math.ceil(slots.chunks / least_pieces))
         starts = range(0, slots.chunks, step)
-        self.divide([range(start, min(start + step, slots.chunks)) for start in starts])
+        self._divide([range(start, min(start + step, slots.chunks)) for start in starts])
         self.pieces: list[Array] = []
         self._room: dict[int, int] = {}  # by piece: what can surely be added without an overflow
 
-    def divide(self, chunks: list[range]) -> None:
-        """Set the `chunks` of each piece, while the model is empty."""
+    def keep_matrices_whole(self, tensors: Tensors) -> None:
+        """Move the ends of the pieces out of wide matrices. Call this while the model is empty."""
+        slots = self._slots
+        most = widest_piece(slots.chunk) * 9 // 8  # which a frame holds too, in two bits
+        self._divide([*tensors.pieces(slots.chunk, slots.chunks, len(self.chunks[0]), most)])
+
+    def _divide(self, chunks: list[range]) -> None:
         self.chunks = chunks
         slice_of = self._slots.slice_of
         self.spans = [slice(slice_of(each[0]).start, slice_of(each[-1]).stop) for each in chunks]
@@ -99,13 +109,68 @@ class CommonModel:
             values.flags.writeable = False
         return list(self.pieces)
 
-    def add(self, piece: int, update: SparseVector | DenseVector, sign: int = 1) -> None:
+    def add(self, piece: int, update: Vector, sign: int = 1) -> None:
         """Add an update to the model piece `piece`; with the `sign` −1, subtract it."""
         if isinstance(update, DenseVector):
-            update.add_to(self.make_room(piece, update.largest), sign, self._run or run_here)
+            update.add_to(self.make_room(piece, update.largest), sign, self.run or run_here)
+        elif isinstance(update, FactorVector):
+            update.add_to(self.make_room(piece, update.largest), sign)
+        elif update.positions.size:
+            sums = self.pieces[piece][update.positions] + sign * update.integers
+            self._writable_piece(piece, sums)[update.positions] = sums
+
+    def add_to_parameters(self, piece: int, update: Vector, factor: float) -> None:
+        """Add `factor` times an update to the worker's own parameters, and not to this model."""
+        span = self.spans[piece]
+        if isinstance(update, DenseVector):
+            own = self._before_change(piece, [(update, factor)])
+            update.add_to(own, factor, self.run or run_here)
+        elif isinstance(update, FactorVector):
+            update.add_to(self._before_change(piece), factor)
+        else:
+            values = np.multiply(update.integers, factor, dtype=self._slots.array.dtype)
+            self._slots.add_sparse(update.positions + span.start, values)
             return
-        sums = self.pieces[piece][update.positions] + sign * update.integers
-        self._writable_piece(piece, sums)[update.positions] = sums
+        self._slots.instrument.on_dense(self.chunks[piece], update, factor)
+
+    def receive(
+        self, piece: int, update: Vector, own: Vector, factor: float, multiple: float = 0.0
+    ) -> None:
+        """Add a peer's `update` to this model and to the parameters, in one pass if possible.
+
+        The parameters also get `factor` times the vector `own`, and this model a `multiple` of it.
+        """
+        if isinstance(update, FactorVector) and isinstance(own, FactorVector):
+            common = self.make_room(piece, update.largest + own.scaled(multiple).largest)
+            other = (own, multiple, factor) if multiple or factor else None
+            factors.add(common, self._before_change(piece), (update, 1.0, UNIT), other)
+        elif isinstance(update, DenseVector) and isinstance(own, DenseVector):
+            if multiple:
+                self.add(piece, own.scaled(multiple))
+            both = (update, UNIT), (own, factor)
+            earlier = self._slots.before_dense_change(self.chunks[piece], both[: 1 + bool(factor)])
+            common = self.make_room(piece, update.largest)
+            parameters = self._slots.array[0, self.spans[piece]]
+            dense.receive(common, parameters, earlier, *both, self.run or run_here)
+        else:
+            self.add(piece, update)
+            self.add_to_parameters(piece, update, UNIT)
+            if multiple:
+                self.add(piece, own.scaled(multiple))
+            if factor:
+                self.add_to_parameters(piece, own, factor)
+            return
+        self._slots.instrument.on_dense(self.chunks[piece], update, UNIT)
+        if factor:
+            self._slots.instrument.on_dense(self.chunks[piece], own, factor)
+
+    def _before_change(self, piece: int, change: DenseChange = ()) -> Array:
+        """Let the driver keep the parameters of a piece or their `change`, and return them."""
+        own: Array = self._slots.array[0, self.spans[piece]]
+        earlier = self._slots.before_dense_change(self.chunks[piece], change)
+        if earlier is not None:
+            earlier[:] = own
+        return own
 
     def make_room(self, piece: int, largest: int) -> Array:
         """Return the integers of a piece, wide enough for the caller to add up to `largest`."""
@@ -132,10 +197,10 @@ class CommonModel:
 
     def changes(self, piece: int) -> Changes:
         """Return the worker's parameters minus the common model, for one piece."""
-        if self._run is None:
+        if self.run is None:
             return Changes.of(*self.difference(piece))
         own = self._slots.array[0, self.spans[piece]]
-        return Changes.between(own, self.pieces[piece], UNIT, self._run)
+        return Changes.between(own, self.pieces[piece], UNIT, self.run)
 
     def difference(self, piece: int) -> tuple[Array, float]:
         """Return (local − shared parameters, norm of the shared ones) for a model piece."""

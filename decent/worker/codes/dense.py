@@ -17,6 +17,7 @@ import copy
 import gc
 import math
 from functools import cache, cached_property
+from importlib import import_module
 from types import ModuleType
 from typing import NamedTuple
 
@@ -27,6 +28,8 @@ from decent.worker.costs import RunLoop, run_here
 from decent.worker.slots import Array
 from decent.worker.wire.messages import GROUP
 
+LINE = 64
+"""bytes in a line of the cache. A load that crosses two takes twice as long"""
 LARGEST_SCALE = 2**30
 MOST_ERROR = 0.8
 """If more than this share of the squared norm is left, a few values are far larger than the rest.
@@ -49,12 +52,12 @@ def payload_bytes(size: int, bits: int) -> int:
 
 
 @cache
-def loops() -> ModuleType:
-    """Return the module with the compiled loops, which is slow to load."""
+def loops(name: str = "kernels") -> ModuleType:
+    """Return a module with compiled loops, which is slow to load."""
     was_collecting = gc.isenabled()
     gc.disable()  # searching a script's objects again and again would nearly double the time
     try:
-        from decent.worker.codes import kernels
+        return import_module(f"decent.worker.codes.{name}")
     except ImportError as error:  # as after an upgrade of numpy alone
         raise ConfigError(
             f"decent needs numba for a model of this size, and cannot load it: {error}",
@@ -63,7 +66,6 @@ def loops() -> ModuleType:
     finally:
         if was_collecting:
             gc.enable()
-    return kernels
 
 
 class DenseVector:
@@ -161,7 +163,8 @@ class Changes(NamedTuple):
         """Return own − unit·common with its norms and signs, in one pass over memory."""
         _check_sizes(own.size, common.size)
         groups = groups_in(own.size)
-        values = np.empty_like(own)
+        memory = np.empty(own.size + LINE // 4, np.float32)
+        values = memory[-memory.ctypes.data % LINE // 4 :][: own.size]
         sums = np.empty((3, groups), np.float32)
         vector = _zeros(own.size, 1)
         squared = run(loops().subtract, groups, own, common, unit, values, sums, vector.codes)

@@ -21,16 +21,20 @@ from decent.worker.wire.messages import GROUP
 Loop = TypeVar("Loop", bound=Callable[..., Any])
 
 
-def _read(kind: Any) -> Any:
+def read_only(kind: Any) -> Any:
     """Return numba's type of a contiguous vector that is only read."""
     return numba.types.Array(kind, 1, "C", readonly=True)
 
 
-def _compiled(*signatures: tuple[Any, ...], may_reorder: bool = True) -> Callable[[Loop], Loop]:
+def compiled(
+    *signatures: tuple[Any, ...], may_reorder: bool = True, may_fuse: bool = False
+) -> Callable[[Loop], Loop]:
     """Compile a loop at once, for these types of the arguments after the first two integers."""
     typed = [(int64, int64, *each) for each in signatures]
     # Sums may be reordered, but infinity and NaN have to show in them.
-    fastmath = {"reassoc"} if may_reorder else False
+    fastmath = {"reassoc"} if may_reorder else set()
+    if may_fuse:  # a product and a sum into one instruction
+        fastmath.add("contract")
     options: dict[str, Any] = {"nogil": True, "fastmath": fastmath, "error_model": "numpy"}
 
     def compile_loop(loop: Loop) -> Loop:
@@ -47,14 +51,14 @@ def _compiled(*signatures: tuple[Any, ...], may_reorder: bool = True) -> Callabl
 
 
 FLOATS = float32[::1]
-SCALED = numba.types.Tuple((int64, _read(int32), _read(int32), float64))
+SCALED = numba.types.Tuple((int64, read_only(int32), read_only(int32), float64))
 Scaled = tuple[int, Array, Array, float]
 """the bits, scales and codes of a vector, and a factor for it"""
 
 
-@_compiled(
+@compiled(
     *[
-        (_read(float32), _read(kind), float32, FLOATS, float32[:, ::1], int32[::1])
+        (read_only(float32), read_only(kind), float32, FLOATS, float32[:, ::1], int32[::1])
         for kind in (int32, int64)
     ]
 )
@@ -100,7 +104,7 @@ def subtract(
     return squared
 
 
-@_compiled((_read(float32), int64, float64, int32[::1]))
+@compiled((read_only(float32), int64, float64, int32[::1]))
 def scale_signs(first: int, end: int, sums: Array, size: int, unit: float, scales: Array) -> float:
     """Fill the `scales` of one bit from the groups' `sums`. Return ‖values‖² − ‖error‖²."""
     removed = 0.0
@@ -112,7 +116,7 @@ def scale_signs(first: int, end: int, sums: Array, size: int, unit: float, scale
     return removed
 
 
-@_compiled((_read(float32), float64, int32[::1], int32[::1]))
+@compiled((read_only(float32), float64, int32[::1], int32[::1]))
 def encode_two_bits(
     first: int, end: int, values: Array, unit: float, scales: Array, codes: Array
 ) -> float:
@@ -141,7 +145,9 @@ def encode_two_bits(
     return removed
 
 
-@_compiled(*[(kind[::1], int64, _read(kind), _read(int32)) for kind in (float32, int32, int64)])
+@compiled(
+    *[(kind[::1], int64, read_only(kind), read_only(int32)) for kind in (float32, int32, int64)]
+)
 def add(first: int, end: int, target: Array, bits: int, scales: Array, codes: Array) -> float:
     """Add the vector with these `scales` and `codes` to `target`. Return 0."""
     kind = target.dtype.type  # numba would compute in 64 bits, with half as many values at once
@@ -161,7 +167,7 @@ def add(first: int, end: int, target: Array, bits: int, scales: Array, codes: Ar
     return 0.0
 
 
-@_compiled(
+@compiled(
     *[(kind[::1], FLOATS, FLOATS, SCALED, SCALED) for kind in (int32, int64)], may_reorder=False
 )
 def receive(
@@ -206,7 +212,7 @@ def receive(
     return 0.0
 
 
-@_compiled((_read(int64), int32[::1], SCALED))
+@compiled((read_only(int64), int32[::1], SCALED))
 def keep(chunk: int, stride: int, counts: Array, kept: Array, update: Scaled) -> None:
     """Store each chunk c of `update` as the last of `counts[c]` entries in that chunk of `kept`.
 
@@ -228,7 +234,7 @@ def keep(chunk: int, stride: int, counts: Array, kept: Array, update: Scaled) ->
                 target[k] = source[k]
 
 
-@_compiled((_read(int64), _read(int32), int64, FLOATS, FLOATS), may_reorder=False)
+@compiled((read_only(int64), read_only(int32), int64, FLOATS, FLOATS), may_reorder=False)
 def repeat(
     chunk: int, stride: int, counts: Array, kept: Array, start: int, model: Array, copy: Array
 ) -> None:
@@ -272,7 +278,7 @@ def repeat(
                     target[k] = value
 
 
-@_compiled((FLOATS, int64, _read(int32), _read(int32)))
+@compiled((FLOATS, int64, read_only(int32), read_only(int32)))
 def sample(start: int, stride: int, out: Array, bits: int, scales: Array, codes: Array) -> None:
     """Fill `out` with every `stride`-th value of a vector, from `start` on."""
     for k in range(len(out)):

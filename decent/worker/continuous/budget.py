@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from decent.worker.codes import dense, sparse
+from decent.worker.codes.coder import bits_of_factors
 from decent.worker.continuous.replica import PeerState, Replica
 from decent.worker.costs import Costs
 
@@ -31,6 +32,8 @@ LEAST_EFFORT = 0.1
 """the lowest fraction of the CPU budget to which late rounds are reduced"""
 IDLE_LINK, IDLE_CORE = 0.25, 0.05
 """A second bit gains little. It is sent if the first takes at most these fractions of a round."""
+RECEIVE_WORK = 0.4
+"""the work for a peer's update in factors, as a share of that for an own one or an exchange"""
 BOUND_STEPS = 3
 """The user is told if the link or the processor needs more steps for one bit of each value."""
 ASSUMED = Costs()
@@ -49,9 +52,9 @@ def dense_work_s(values: int, workers: int, costs: Costs = ASSUMED) -> float:
 
 
 class DenseRound(NamedTuple):
-    """The plan for a round in the dense code."""
+    """The plan for a round in signs or in factors, with so many `bits` for each value."""
 
-    bits: int
+    bits: float
     seconds: float
 
 
@@ -120,6 +123,38 @@ class SendBudget:
             replica.slots.values, rate, self.dense_round_s, least_s, sparse_s, affordable
         )
 
+    def plan_factors(self, step_s: float, transfer_s: float) -> DenseRound | None:
+        """Plan a round in factors, if the links are slow enough for that.
+
+        As in gossip, a worker sends about one message for each step, so a round has one step for
+        each peer. `transfer_s` is the time of one bit for each value, by the latest updates.
+        """
+        replica = self._replica
+        peers = len(replica.live_peers)
+        if not (replica.coder.has_factors and peers):
+            return None
+        least_s = max(peers * step_s, WORKER_S * replica.workers / self._cpu_budget_fraction)
+        rate = self._target_link_utilisation * self.bytes_per_second(step_s)
+        signs_s = replica.slots.values / 8 / rate
+        work = self._context.limits.costs, self._factor_values
+        bits = bits_of_factors(signs_s, least_s, *work)
+        if not bits and transfer_s > signs_s:  # the rate rises too far while the link has pauses
+            signs_s = transfer_s
+            bits = bits_of_factors(signs_s, least_s, *work)
+        return DenseRound(bits, max(bits * signs_s, self.work_s(bits))) if bits else None
+
+    @property
+    def _factor_values(self) -> float:
+        """The values of an exchange in factors that takes the processor as long as a round."""
+        exchanges = 1 + RECEIVE_WORK * len(self._replica.live_peers)
+        return exchanges * self._replica.slots.values / self._cpu_budget_fraction
+
+    def work_s(self, factor_bits: float) -> float:
+        """Return the least duration of a round with so many `factor_bits`, or with 0 in signs."""
+        if not factor_bits:
+            return self.dense_round_s
+        return self._factor_values * self._context.limits.costs.in_factors_s(factor_bits)
+
     def on_round(self, planned_s: float, took_s: float) -> None:
         """Lower the CPU budget after a late round of updates, and raise it after an early one.
 
@@ -136,7 +171,6 @@ class SendBudget:
             return
         values = replica.slots.values * (2 / collectors if collectors else 1)
         link_s = values / 8 / self.bytes_per_second(step_s)
-        self._context.stats.link_bits = len(replica.live_peers) * step_s / link_s
         work_s = self.dense_round_s if replica.has_dense_code else self.least_round_s
         if max(link_s, work_s) > BOUND_STEPS * step_s:
             self._context.stats.link_bound_rounds += link_s > work_s

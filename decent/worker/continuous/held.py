@@ -12,8 +12,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from decent.worker.codes.dense import DenseVector
-from decent.worker.codes.sparse import SparseVector
+from decent.worker.codes.common import Vector
 from decent.worker.continuous.history import StoredUpdate
 
 
@@ -25,7 +24,7 @@ class HeldPart:
     """
 
     entry: StoredUpdate
-    vector: SparseVector | DenseVector
+    vector: Vector
     factor: float
     from_s: float = -math.inf
     until_s: float = -math.inf

@@ -2,7 +2,7 @@
 
     a       the common model, the same at all workers
     d_i     x_i − a, the changes of worker i that a does not have yet
-    q_i     d_i in a few bits (`dense`), or its largest values (`sparse`), as the links allow
+    q_i     d_i in one of the `codes`, as the links allow
     w_i     the factor of its updates: at equal speeds, its share of all weights (see `shares`)
 
     worker i sends w_i·q_i to all others, and does     a ← a + w_i·q_i     x_i ← x_i + w_i·q_i − q_i
@@ -32,14 +32,14 @@ import msgspec
 from msgspec.structs import replace
 
 from decent.errors import ProtocolError
-from decent.worker.codes.dense import DenseVector
-from decent.worker.codes.sparse import SparseVector
+from decent.worker.codes.common import Vector
+from decent.worker.codes.tensors import Shapes, Tensors
 from decent.worker.context import Context
 from decent.worker.continuous.drift import ErrorFeedback
 from decent.worker.continuous.held import HeldPart
 from decent.worker.continuous.history import StoredUpdate, UpdateHistory
 from decent.worker.continuous.recovery import Recovery
-from decent.worker.continuous.replica import PeerState, Replica
+from decent.worker.continuous.replica import PeerState, Pieces, Replica
 from decent.worker.continuous.sender import Sender
 from decent.worker.continuous.step_size import StepSize
 from decent.worker.means.reduction import TreeAllReduce
@@ -76,9 +76,10 @@ class ContinuousMeans:
         on_joined: Callable[[int], None],
         lr_power: float = 0.0,
         generation: int = 0,
+        shapes: Shapes = (),
     ) -> None:
         self.context = context
-        self.replica = Replica(context, slots, peers, lr_power)
+        self.replica = Replica(context, slots, peers, lr_power, Tensors(shapes))
         self.sender = Sender(self.replica, progress, wait)
         self.recovery = Recovery(self.replica, self._on_model_downloaded)
         self.merges_coarsely = False
@@ -93,7 +94,7 @@ class ContinuousMeans:
         self._merges = False  # the final merge has been asked for
         self._fixed = False  # its contribution to that is, so the common model changes no more
         self._report: m.Report | None = None  # on that contribution
-        self._decoded: dict[int, tuple[StoredUpdate, SparseVector | DenseVector]] = {}
+        self._decoded: dict[int, tuple[StoredUpdate, Vector]] = {}
         """by origin, its next update"""
         self._status_s = -math.inf  # when the latest status was sent
         self._has_news = False  # since then
@@ -162,7 +163,7 @@ class ContinuousMeans:
         replica = self.replica
         self._expects_restored = False
         self.recovery.reading = None
-        replica.divide_model(replica.has_dense_pieces)
+        replica.divide_model(replica.pieces)
         replica.step_size = StepSize(replica.workers, replica.slots.values, replica.step_size.power)
         replica.begin_history(self._generation)
 
@@ -537,6 +538,7 @@ class ContinuousMeans:
         if not self._merges:
             self._merges = True
             self.sender.end(sends_rest=not self._merges_whole_models)
+            self.sender.leave_rest_to_mean()
 
     @property
     def open(self) -> bool:
@@ -614,7 +616,7 @@ class ContinuousMeans:
         return {
             "history": replica.history.state() if replica.complete else None,
             "common": replica.common.pieces if replica.complete else [],
-            "dense pieces": replica.has_dense_pieces,
+            "dense pieces": int(replica.pieces),
             "forks": replica.breaks.forks,
             "catches up": replica.catches_up,
             "usual": replica.screen.usual,
@@ -633,7 +635,7 @@ class ContinuousMeans:
         """Continue from a checkpoint, whose parameters are in the slots already."""
         replica = self.replica
         self._begins = False
-        replica.divide_model(state["dense pieces"])
+        replica.divide_model(Pieces(state["dense pieces"]))
         replica.breaks.forks = state["forks"]
         if state["catches up"]:
             self.recovery.begin_catching_up()

@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
+from decent.worker.codes.coder import Coded
 from decent.worker.codes.common import UNIT, WIDER
-from decent.worker.codes.dense import DenseVector
 from decent.worker.codes.sparse import EncodedVector
 from decent.worker.continuous.blocks import Block
 from decent.worker.continuous.history import StoredUpdate
@@ -39,16 +39,12 @@ class Outbox:
         self._replica = replica
         self._context = replica.context
 
-    def send_update(self, piece: int, encoded: EncodedVector, weight: float, rate: float) -> None:
+    def send_update(
+        self, piece: int, encoded: Coded | EncodedVector, weight: float, rate: float
+    ) -> None:
         """Add changes of this worker to the common model, here and at all peers."""
         entry = self._next_entry(piece, encoded.layers, encoded.payload)
         self._replica.apply(entry, encoded.vector, weight)
-        self._send_to_all(entry, rate)
-
-    def send_dense(self, piece: int, vector: DenseVector, weight: float, rate: float) -> None:
-        """Do as `send_update`, in the dense code."""
-        entry = self._next_entry(piece, vector.bits, vector.payload)
-        self._replica.apply(entry, vector, weight)
         self._send_to_all(entry, rate)
 
     def send_sum(self, block: Block, encoded: EncodedVector, rate: float) -> None:

@@ -5,15 +5,17 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import IntEnum
 from statistics import median
 
 import numpy as np
 
 from decent.errors import ProtocolError
-from decent.worker.codes import dense, sparse
-from decent.worker.codes.common import UNIT, CommonModel
-from decent.worker.codes.dense import Changes, DenseVector
+from decent.worker.codes.coder import Coder
+from decent.worker.codes.common import UNIT, CommonModel, Vector
+from decent.worker.codes.dense import Changes
 from decent.worker.codes.sparse import SparseVector
+from decent.worker.codes.tensors import Tensors
 from decent.worker.context import Context
 from decent.worker.continuous.blocks import LEAST_COLLECTORS, Block, BlockSums, ModelBlocks
 from decent.worker.continuous.breaks import PeerOutages
@@ -28,8 +30,18 @@ from decent.worker.slots import Array, Slots
 from decent.worker.wire import messages as m
 
 ROOTS = 2**48
-"""A root above this marks a common model whose pieces have the size for the dense code. A run that
-an earlier version has begun keeps its pieces, because its stored updates refer to them."""
+"""of common models with the same kind of `Pieces`"""
+
+
+class Pieces(IntEnum):
+    """The code for which a common model is divided, as its root tells.
+
+    A run that an earlier version has begun keeps its pieces, because its updates refer to them.
+    """
+
+    SPARSE = 0
+    DENSE = 1
+    FACTORS = 2
 
 
 @dataclass
@@ -57,7 +69,12 @@ class Replica:
     """
 
     def __init__(
-        self, context: Context, slots: Slots, peers: Mapping[int, Peer], power: float
+        self,
+        context: Context,
+        slots: Slots,
+        peers: Mapping[int, Peer],
+        power: float,
+        tensors: Tensors,
     ) -> None:
         self.context = context
         self.slots = slots
@@ -65,7 +82,11 @@ class Replica:
         self.others = {number: PeerState(peer) for number, peer in peers.items()}
         is_large_model = slots.values >= context.limits.dense_from
         self.has_dense_code = is_large_model and slots.array.dtype == np.float32
-        self.divide_model(self.has_dense_code)
+        self._tensors = tensors
+        self._best_pieces = Pieces.FACTORS if tensors.are_mostly_wide else Pieces.DENSE
+        if not self.has_dense_code:
+            self._best_pieces = Pieces.SPARSE
+        self.divide_model(self._best_pieces)
         self.history = UpdateHistory.beginning_at(
             0, 0, self.workers, history_capacity_bytes(slots.values)
         )
@@ -88,13 +109,15 @@ class Replica:
         self.version = 0
         """increases whenever the difference of the parameters to the common model is replaced"""
 
-    def divide_model(self, is_for_dense_code: bool) -> None:
+    def divide_model(self, pieces: Pieces) -> None:
         """Divide the model into pieces, and begin all that is kept by piece."""
         context = self.context
         run = context.run_loop if self.has_dense_code else None
-        least_pieces = context.limits.least_pieces if is_for_dense_code else 0
-        self.has_dense_pieces = is_for_dense_code
-        self.common = CommonModel(self.slots, run, least_pieces)
+        self.pieces = pieces
+        self.common = CommonModel(self.slots, run, context.limits.least_pieces if pieces else 0)
+        if pieces == Pieces.FACTORS:
+            self.common.keep_matrices_whole(self._tensors)
+        self.coder = Coder(self.common, self._tensors)
         is_site = context.limits.sites is not None
         self.screen = OutlierScreen(context.me, len(self.common.spans), is_site)
         self.held = HeldParts()
@@ -107,9 +130,9 @@ class Replica:
 
     def use_pieces_of(self, root: int) -> None:
         """Take the pieces of the common model with this `root`, before that is loaded."""
-        is_for_dense_code = self.has_dense_code and root > ROOTS
-        if is_for_dense_code != self.has_dense_pieces:
-            self.divide_model(is_for_dense_code)
+        pieces = Pieces(min(self._best_pieces, max(0, root - 1) // ROOTS))
+        if pieces != self.pieces:
+            self.divide_model(pieces)
 
     @property
     def live_peers(self) -> list[PeerState]:
@@ -166,14 +189,12 @@ class Replica:
         positions = proposal.positions + self.blocks.start(block)
         self.step_size.on_update(origin, positions, proposal.integers * UNIT)
 
-    def decode(self, content: m.Content, payload: Array) -> SparseVector | DenseVector:
+    def decode(self, content: m.Content, payload: Array) -> Vector:
         """Decode an update. Raises ProtocolError if it is malformed."""
-        if isinstance(content.layers, int):
-            if not self.has_dense_code or content.piece >= len(self.common.spans):
-                raise ProtocolError("malformed update: this part of the model has no dense code")
-            return dense.decode(content.layers, payload, self.common.size(content.piece))
         if content.piece < len(self.common.spans):
-            return sparse.decode(content.layers, payload, self.common.size(content.piece))
+            return self.coder.decode(content.piece, content.layers, payload)
+        if isinstance(content.layers, int):
+            raise ProtocolError("malformed update: this part of the model has no dense code")
         block = self.blocks.find_by_id(content.piece)
         return self.blocks.to_piece_indices(
             block, self.blocks.decode(block, content.layers, payload)
@@ -196,10 +217,10 @@ class Replica:
             self.aside[piece] = aside
         self.slots.assign(self.common.chunks[piece], values)
 
-    def return_sent_changes(self, piece: int, sent: DenseVector, unit: float) -> None:
+    def return_sent_changes(self, piece: int, sent: Vector, unit: float) -> None:
         """Move unit·sent from a piece's error-feedback buffer back to the parameters."""
         sent.add_to(self.aside[piece].unsent, -unit)
-        self._add_to_parameters(piece, sent, unit / UNIT)
+        self.common.add_to_parameters(piece, sent, unit)
 
     def begin_history(self, generation: int) -> None:
         """Make this worker's parameters the common model."""
@@ -209,9 +230,7 @@ class Replica:
         self.sums.of_block.clear()
         self.common.copy_from(self.slots.array[0], self.context.keep_alive)
         checks = np.array([m.checksum(piece) for piece in self.common.pieces], np.uint64)
-        root = 1 + (m.checksum(checks) + generation) % ROOTS
-        if self.has_dense_pieces:
-            root += ROOTS
+        root = 1 + (m.checksum(checks) + generation) % ROOTS + self.pieces * ROOTS
         self.history = UpdateHistory.beginning_at(root, generation, self.workers, self.history.room)
         self.complete = True
         self.start_again()
@@ -268,12 +287,7 @@ class Replica:
         self.screen.start_again(self.context.handover.steps_in(chunks, self.context.clock.steps))
         self.version += 1
 
-    def apply(
-        self,
-        entry: StoredUpdate,
-        update: SparseVector | DenseVector,
-        own_weight: float | None = None,
-    ) -> None:
+    def apply(self, entry: StoredUpdate, update: Vector, own_weight: float | None = None) -> None:
         """Add an update to the common model and to this worker's own parameters.
 
         If this worker has made it just now, `own_weight` is the factor of its own difference in
@@ -294,41 +308,24 @@ class Replica:
         if piece in self.aside:
             offset = self.aside[piece].offset
             look_ahead = self.aside[piece].look_ahead
-            if isinstance(update, DenseVector):
-                update.add_to(offset, -look_ahead * UNIT)
-            else:
-                offset[update.positions] -= look_ahead * self._as_floats(update)
-            self._add_to_parameters(piece, update, factor + look_ahead)
+            update.add_to(offset, -look_ahead * UNIT)
+            self.common.add_to_parameters(piece, update, (factor + look_ahead) * UNIT)
         elif not self._hold(entry, update, factor):
-            self._add_to_parameters(piece, update, factor)
+            self.common.add_to_parameters(piece, update, factor * UNIT)
 
-    def _receive(self, piece: int, update: SparseVector | DenseVector) -> None:
+    def _receive(self, piece: int, update: Vector) -> None:
         """Apply a peer's update, and give up the held part whose place it takes."""
         part = self.held.take_replaced(piece, self.context.now_s)
         held, factor = (part.vector, part.factor) if part else (update, 0.0)
-        chunks = self.common.chunks[piece]
-        if isinstance(update, DenseVector) and isinstance(held, DenseVector):
-            both = (update, UNIT), (held, factor * UNIT)
-            change = both if part else both[:1]
-            earlier = self.slots.before_dense_change(chunks, change)
-            common = self.common.make_room(piece, update.largest)
-            own = self.slots.array[0, self.common.spans[piece]]
-            dense.receive(common, own, earlier, *both, self.context.run_loop)
-            for scaled in change:
-                self.slots.instrument.on_dense(chunks, *scaled)
-            return
-        self.common.add(piece, update)
-        self._add_to_parameters(piece, update, 1.0)
-        if part:
-            self._add_to_parameters(piece, held, factor)
+        self.common.receive(piece, update, held, factor * UNIT)
 
-    def _observe(self, entry: StoredUpdate, piece: int, update: SparseVector | DenseVector) -> None:
+    def _observe(self, entry: StoredUpdate, piece: int, update: Vector) -> None:
         """Show an update to the ledger, and to what estimates the step size."""
         content = entry.content
         check = self.history.origins[content.origin].check
         instrument = self.context.instrument
         span = self.common.spans[piece]
-        if isinstance(update, DenseVector):
+        if not isinstance(update, SparseVector):
             instrument.on_dense_update(content, check, self.common.chunks[piece], update, UNIT)
             stride = sample_stride(self.slots.values)
             first = -span.start % stride
@@ -336,36 +333,14 @@ class Replica:
             values = update.sample(first, stride, UNIT)
         else:
             positions = update.positions + span.start
-            values = self._as_floats(update)
+            values = np.multiply(update.integers, UNIT, dtype=self.slots.array.dtype)
             instrument.on_update(content, check, positions, values)
         if content.piece == piece:  # a collector's update has the changes of many workers
             self.step_size.on_update(content.origin, positions, values)
 
-    def _as_floats(self, update: SparseVector) -> Array:
-        values = update.integers.astype(self.slots.array.dtype)
-        values *= UNIT
-        return values
-
-    def _add_to_parameters(
-        self, piece: int, update: SparseVector | DenseVector, factor: float
-    ) -> None:
-        slots = self.slots
-        span = self.common.spans[piece]
-        if isinstance(update, SparseVector):
-            values = self._as_floats(update)
-            values *= factor
-            slots.add_sparse(update.positions + span.start, values)
-            return
-        chunks = self.common.chunks[piece]
-        earlier = slots.before_dense_change(chunks, [(update, factor * UNIT)])
-        if earlier is not None:
-            earlier[:] = slots.array[0, span]
-        update.add_to(slots.array[0, span], factor * UNIT, self.context.run_loop)
-        slots.instrument.on_dense(chunks, update, factor * UNIT)
-
     # own changes that were sent, and are still in the parameters (see `held`)
 
-    def _hold(self, entry: StoredUpdate, update: SparseVector | DenseVector, factor: float) -> bool:
+    def _hold(self, entry: StoredUpdate, update: Vector, factor: float) -> bool:
         """Hold this worker's own `update` if those of peers are to come. Return whether it does."""
         context = self.context
         if self.data_differ or factor >= 0:
@@ -389,5 +364,5 @@ class Replica:
         """Take the held parts that are overdue at `until_s` out of the parameters."""
         while self.held.parts and self.held.due_s <= until_s:
             part = self.held.parts.pop(0)
-            self._add_to_parameters(part.piece, part.vector, part.factor)
+            self.common.add_to_parameters(part.piece, part.vector, part.factor * UNIT)
             self.context.keep_alive()

@@ -23,6 +23,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from decent.worker.codes.dense import DenseVector
+from decent.worker.codes.factors import FactorVector
 from decent.worker.means.changes import FEW_STEPS, SLIGHT
 from decent.worker.means.screening import FAR, LAG, find_excluded_from_mean, has_replaced_values
 from decent.worker.slots import Array
@@ -146,7 +147,12 @@ class OutlierScreen:
         unsent.norm = _norm(difference)
 
     def note_dense_error(
-        self, piece: int, difference: Array, sent: DenseVector, unit: float, norm: float
+        self,
+        piece: int,
+        difference: Array,
+        sent: DenseVector | FactorVector,
+        unit: float,
+        norm: float,
     ) -> None:
         """Do as `note_unsent` for difference − unit·sent, which has this `norm`."""
         stride = _stride(difference.size)

@@ -19,7 +19,8 @@ import numpy as np
 
 from decent.worker.codes import dense, sparse
 from decent.worker.codes.common import LARGEST, UNIT
-from decent.worker.codes.dense import Changes
+from decent.worker.codes.dense import Changes, DenseVector
+from decent.worker.codes.sparse import SparseVector
 from decent.worker.continuous import drift
 from decent.worker.continuous.blocks import ENOUGH_SHARE, LEAST_COLLECTORS
 from decent.worker.continuous.budget import MOST_BITS, SendBudget
@@ -77,6 +78,7 @@ class SendRound:
     length: int  # local steps since the round before
     collectors: list[int]  # none if it goes straight to all peers
     bits: int = 0  # for each value in the dense code; 0 in a sparse round
+    factor_bits: float = 0.0  # for each value, in a round in factors
     piece: int = 0
     share: float = 1.0  # of the values that it sends, or that the sparse code would in its bits
     found: float = 0.0  # the squared norm of the changes from which it has sent
@@ -163,6 +165,11 @@ class Sender:
             self._context.stats.unsent_share = 0.0
         self._round = None
         self._difference = None
+
+    def leave_rest_to_mean(self) -> None:
+        """Send nothing after the training if a mean follows anyway, and a round would delay it."""
+        if self.needs_mean and self._began_s is not None:
+            self.done |= self.round_s > end_s(self._context.now_s - self._began_s)
 
     def flush(self, within_s: float) -> None:
         """Start to send all unsent changes, for at most this time or until the next step."""
@@ -449,6 +456,7 @@ class Sender:
                 round.left += float(difference @ difference)
             if send_selected or send_dense:
                 round.found += changes.norm**2
+                self._context.stats.values_sent += difference.size
             round.piece += 1
             if round.piece == len(self._replica.common.spans):
                 self._end_round(round)
@@ -457,33 +465,40 @@ class Sender:
         self._context.deferred.run("update", send, self._context.now_s)
 
     def _encode_dense(self, round: SendRound, changes: Changes, weight: float) -> Action | None:
-        """Return a callback that broadcasts `changes` in the dense code, if that is to be used.
+        """Return a callback that broadcasts `changes` in signs or factors, if these are to be used.
 
         The error is not written out, which saves a pass over memory.
         """
-        if not round.bits:
+        if not (round.bits or round.factor_bits):
             return None
         replica = self._replica
         rate = self._budget.bytes_per_second(round.seconds)
         is_too_large = dense.payload_bytes(replica.slots.values, 1) > 2 * rate * round.seconds
-        if is_too_large and not self.is_hurrying:
-            return None  # the link has become much slower during this round
         unit = UNIT / weight
-        run = self._context.run_loop
-        encoded = dense.encode_if_suited(changes, round.bits, unit, run)
-        if encoded is None:
+        if round.factor_bits:
+            coded = replica.coder.in_factors(round.piece, changes, round.factor_bits, unit)
+        elif is_too_large and not self.is_hurrying:
+            return None  # the link has become much slower during this round
+        else:
+            coded = replica.coder.in_signs(changes, round.bits, unit)
+        if coded is None:
             return None
-        vector, error = encoded
+        vector = coded.vector
+        assert not isinstance(vector, SparseVector)
+        error = math.sqrt(coded.left) * changes.norm
 
         def send() -> None:
             replica.screen.note_dense_error(round.piece, changes.values, vector, unit, error)
             round.left += error**2
-            round.share = sparse.density_for_bits(vector.bits)
+            if isinstance(vector, DenseVector):  # factors send a part of every value
+                round.share = sparse.density_for_bits(vector.bits)
             if round.piece in replica.aside:  # then the sent part has to leave its buffer
                 replica.return_sent_changes(round.piece, vector, unit)
-            self._outbox.send_dense(round.piece, vector, weight, rate)
+            self._outbox.send_update(round.piece, coded, weight, rate)
+            if round.factor_bits:
+                self._context.stats.count_factors(changes.values.size, coded.payload.nbytes)
             done = replica.common.spans[round.piece].stop / replica.slots.values
-            affordable_s = round.began_s + done * self._budget.dense_round_s
+            affordable_s = round.began_s + done * self._budget.work_s(round.factor_bits)
             if not self.is_hurrying:
                 self._outbox.free_s = max(self._outbox.free_s, affordable_s)
 
@@ -644,19 +659,28 @@ class Sender:
         collectors = self._choose_collectors(seconds)
         round = SendRound(context.clock.steps, seconds, context.now_s, length, collectors)
         if not collectors:
-            self._make_dense_if_better(round, min(step_s, self.round_s))
+            self._choose_code(round, min(step_s, self.round_s))
         return round
 
-    def _make_dense_if_better(self, round: SendRound, step_s: float) -> None:
-        """Turn a round that was planned for the sparse code into a dense one, if that pays."""
+    def _choose_code(self, round: SendRound, step_s: float) -> None:
+        """Turn a round that was planned for the sparse code into one in factors or in signs."""
+        least_s = self._context.handover.interval * step_s
+        nbytes = self._replica.slots.values / 8
+        known_s = (self._wait.transfer_s(each.peer.id, nbytes) for each in self._replica.live_peers)
+        transfer_s = max(filter(math.isfinite, known_s), default=0.0)
         sparse_s = max(self.round_s, self._budget.least_round_s)
-        plan = self._budget.plan_dense(self._context.handover.interval * step_s, sparse_s)
-        if plan is not None:
-            round.bits = plan.bits
-            round.seconds = min(plan.seconds, m.LONGEST_S)
-            self.round_s = round.seconds
-            self._planned_steps = min(self._planned_steps, max(1, int(plan.seconds / step_s)))
-            self.next_step = round.steps + self._planned_steps
+        # The correction of drift, and the step size of sites, are made for the other codes.
+        may_factor = not (self._progress.data_differ or self._context.limits.sites)
+        if may_factor and (plan := self._budget.plan_factors(least_s, transfer_s)):
+            round.factor_bits = plan.bits
+        elif plan := self._budget.plan_dense(least_s, sparse_s):
+            round.bits = int(plan.bits)
+        else:
+            return
+        round.seconds = min(plan.seconds, m.LONGEST_S)
+        self.round_s = round.seconds
+        self._planned_steps = min(self._planned_steps, max(1, int(plan.seconds / step_s)))
+        self.next_step = round.steps + self._planned_steps
 
     def _is_late(self, deadline_s: float) -> bool:
         if self.ending and self._context.stats.unsent_share > MUCH_UNSENT:
@@ -692,7 +716,8 @@ class Sender:
         if self._end_s is not None:
             self.done = is_all_sent or self._is_late(self._end_s)
             self._outbox.free_s = max(self._outbox.free_s, context.now_s + round.seconds / 8)
-        self._budget.on_round(round.seconds, 0.0 if round.bits else context.now_s - round.began_s)
+        is_sparse = not (round.bits or round.factor_bits)
+        self._budget.on_round(round.seconds, context.now_s - round.began_s if is_sparse else 0.0)
         stats.dense_rounds += bool(round.bits)
         stats.last_distance = math.sqrt(round.left)
         among = [status.src for status in self._replica.statuses(same_root=True)]

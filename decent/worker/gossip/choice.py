@@ -10,19 +10,13 @@ from __future__ import annotations
 import math
 from collections import deque
 
+from decent.worker.codes.coder import bits_of_factors
 from decent.worker.context import Context
 
 ROUND_TRIPS = 4
 """that a round takes at the least"""
 FIRST_BITS = 0.05
 """for each value, while the link is not measured"""
-LEAST_BITS, MOST_BITS = 0.01, 0.5
-RANK_WORK = 0.5
-"""A processor that limits the rounds spends this share of their fixed cost on a higher rank."""
-SOONER = 2.0
-"""A round in factors carries less than one in signs, so it has to be so many times as short."""
-ADVISED_BELOW = 0.1
-"""bits per parameter and step of an uplink"""
 
 
 class LinkMeter:
@@ -64,7 +58,7 @@ def signs_s(context: Context, link: LinkMeter, values: int, edges: int) -> float
     return values / 8 * max(link.byte_s or 0.0, edges / context.limits.bandwidth)
 
 
-def bits_of_factors(
+def bits_on_edge(
     context: Context, link: LinkMeter, values: int, edges: int, round_trip_s: float
 ) -> float:
     """Return the bits that factors may take for each of so many `values`; 0 to send signs."""
@@ -75,24 +69,4 @@ def bits_of_factors(
     step_s = context.clock.step_s or 0.0
     steps = max(edges * context.handover.interval, link.idle_steps)
     least_s = max(steps * step_s, ROUND_TRIPS * round_trip_s)
-    if in_signs_s <= 2 * least_s:
-        return 0.0
-
-    costs = limits.costs
-    scale = edges * values / limits.effort
-    bits = min(MOST_BITS, least_s / in_signs_s)
-    if scale * costs.in_factors_s(bits) > least_s:  # the processor sets the pace
-        cheap = RANK_WORK * costs.factors_s / costs.factor_bit_s
-        bits = min(cheap, MOST_BITS, scale * costs.in_factors_s(cheap) / in_signs_s)
-    bits = max(LEAST_BITS, bits)
-    return bits if in_signs_s > SOONER * scale * costs.in_factors_s(bits) else 0.0
-
-
-def advise_gossip(link_bits: float) -> str:
-    """Return advice to a user of continuous means on links with so many bits, if there is any."""
-    if not 0 < link_bits < ADVISED_BELOW:
-        return ""
-    return (
-        f"the links carry only {link_bits:.2g} bits per parameter and step. On such links, "
-        "--averaging gossip trains this kind of model better"
-    )
+    return bits_of_factors(in_signs_s, least_s, limits.costs, edges * values / limits.effort)

@@ -12,7 +12,7 @@ from numpy.typing import ArrayLike
 
 from decent.errors import ConfigError, ProtocolError, describe_exception
 from decent.worker.codecs import Array, Sign
-from decent.worker.gossip.blocks import Block
+from decent.worker.codes.tensors import Block
 from decent.worker.wire.messages import checksum
 
 SEED = np.dtype("<u8")

@@ -1,8 +1,8 @@
 """One end of an edge: what it sends in an exchange, and how it mixes that with the peer's half.
 
-Both ends keep the same vector z, in integers. Q is the code of continuous means (`dense`, or
-`sparse` where that does not suit), or on a slow link `factors`. With a the peer's share of the two
-weights, an exchange is
+Both ends keep the same vector z, in integers. Q is one of the `codes`: `dense`, or `sparse` where
+that does not suit, or on a slow link `factors`. With a the peer's share of the two weights, an
+exchange is
 
     q_i = Q(x_i − z)        x_i += a·(q_j − q_i)        z += (1 − a)·q_i + a·q_j
 
@@ -29,15 +29,14 @@ from decent.compat.gossip import edge_in_pieces
 from decent.errors import ConfigError, ProtocolError
 from decent.worker.codecs import Codec
 from decent.worker.codes import dense, sparse
-from decent.worker.codes.common import LARGEST, UNIT, CommonModel, widest_piece
-from decent.worker.codes.dense import Changes, DenseVector
+from decent.worker.codes.coder import Coded, Coder
+from decent.worker.codes.common import LARGEST, UNIT, CommonModel, Vector
+from decent.worker.codes.dense import Changes
 from decent.worker.codes.sparse import SparseVector
+from decent.worker.codes.tensors import Tensors
 from decent.worker.contacts.history import SAMPLE
 from decent.worker.context import Context
-from decent.worker.gossip import factors
-from decent.worker.gossip.blocks import Block, Tensors
 from decent.worker.gossip.compressor import Compressed, describe_large_error
-from decent.worker.gossip.factors import FactorVector
 from decent.worker.slots import Array, Slots
 from decent.worker.wire import messages as m
 from decent.worker.wire.frames import largest_frame
@@ -54,23 +53,8 @@ FAR = 3.0
 """After a break, z has to approach the models if it is so many times as far away as usual."""
 CHECKED = 64
 """the approximate number of values of z that the ends compare in an exchange"""
-IN_FACTORS = 3
-"""the `layers` of a half in that code"""
 ERROR_WEIGHT = 0.25
 """of the latest exchange in the mean error of a user's compressor"""
-FACTORS_BELOW = 1e4
-"""A larger distance could overflow while it is factored."""
-
-Vector = DenseVector | SparseVector | FactorVector
-
-
-class Coded(NamedTuple):
-    """Changes in some code, which has `left` out this share of their squared norm."""
-
-    layers: m.Layers | int
-    payload: Array
-    vector: Vector
-    left: float
 
 
 class Half(NamedTuple):
@@ -112,7 +96,7 @@ class EdgeModel:
         codec: Codec | None = None,
         tensors: Tensors | None = None,
     ) -> None:
-        self._tensors = tensors or Tensors()
+        tensors = tensors or Tensors()
         self._own_code = codec if isinstance(codec, Compressed) else None
         self._is_first = is_first
         self._context = context
@@ -124,11 +108,10 @@ class EdgeModel:
             pieces = slots.chunks
         self.z = CommonModel(slots, context.run_loop if self.has_dense_code else None, pieces)
         may_factor = self.has_dense_code and not self._own_code
-        self.has_factors = may_factor and self._tensors.are_mostly_wide
+        self.has_factors = may_factor and tensors.are_mostly_wide
         if self.has_factors or (self._own_code and self._own_code.takes_tensors):
-            most = widest_piece(slots.chunk) * 9 // 8  # which a frame holds too, in two bits
-            usual = len(self.z.chunks[0])
-            self.z.divide([*self._tensors.pieces(slots.chunk, slots.chunks, usual, most)])
+            self.z.keep_matrices_whole(tensors)
+        self._coder = Coder(self.z, tensors)
         self.generation = 0
         self.pieces = [Piece() for _ in self.z.spans]
 
@@ -190,7 +173,9 @@ class EdgeModel:
             weight = 1.0
         if mixes and self._own_code:
             return self._own_half(piece, changes, weight, self._own_code)
-        coded = self._in_factors(piece, changes, factor_bits) if mixes and factor_bits else None
+        coded = None
+        if mixes and factor_bits:
+            coded = self._coder.in_factors(piece, changes, factor_bits, RESOLUTION)
         layers, payload, vector, left = coded or self._compress(changes, bits=1 if mixes else 2)
         return Half(m.Terms(layers, weight, mixes, self.checksum(piece), left), payload, vector)
 
@@ -200,7 +185,7 @@ class EdgeModel:
         """Return a half in the user's code, or None if its values have diverged."""
         payload = np.zeros(0, np.uint8)
         if changes.norm:
-            payload = code.compress(changes.values, self._blocks(piece))
+            payload = code.compress(changes.values, self._coder.blocks[piece])
         if payload.nbytes > largest_frame(self._slots.chunk, self._slots.array.dtype):
             raise ConfigError(
                 f"the compressor {code.title} has made {payload.nbytes:,} bytes of "
@@ -221,9 +206,6 @@ class EdgeModel:
         self._context.why_diverging = describe_large_error(code.title, stats.compressor_error)
         return half._replace(terms=msgspec.structs.replace(terms, left=min(1.0, left)))
 
-    def _blocks(self, piece: int) -> list[Block]:
-        return self._tensors.blocks_in(self.z.spans[piece])
-
     def _approach(self, changes: Changes, before: float) -> tuple[Changes, float | None]:
         """Return what to send while z approaches the model, and the new `Piece.distance`."""
         if not self.has_dense_code:
@@ -237,26 +219,10 @@ class EdgeModel:
             changes = _in_thirds(changes.values, largest)
         return changes, distance
 
-    def _in_factors(self, piece: int, changes: Changes, bits: float) -> Coded | None:
-        """Return `changes` as factors, or None if they need another code."""
-        if not RESOLUTION < changes.norm < FACTORS_BELOW:
-            return None
-        blocks = self._blocks(piece)
-        encoded = factors.encode(changes.values, blocks, bits, RESOLUTION)
-        if encoded is None or encoded[0].size > dense.payload_bytes(changes.values.size, 1):
-            return None  # signs are smaller, as for a piece with only biases
-        payload, removed = encoded
-        left = min(1.0, max(0.0, 1 - removed / changes.norm**2))
-        return Coded(IN_FACTORS, payload, factors.decode(payload, blocks), left)
-
     def _compress(self, changes: Changes, bits: int) -> Coded:
         """Return `changes` in the dense code, or else in the sparse one."""
-        if self.has_dense_code:
-            encoded = dense.encode_if_suited(changes, bits, RESOLUTION, self._context.run_loop)
-            if encoded is not None:
-                vector, error = encoded
-                left = min(1.0, error / changes.norm) ** 2 if changes.norm else 0.0
-                return Coded(vector.bits, vector.payload, vector, left)
+        if coded := self._coder.in_signs(changes, bits, RESOLUTION):
+            return coded
         limit = largest_frame(self._slots.chunk, self._slots.array.dtype)
         share = sparse.density_for_bits(bits)
         largest = sparse.encode_within(changes.values, share, RESOLUTION, limit)
@@ -267,22 +233,16 @@ class EdgeModel:
 
     def decode(self, piece: int, terms: m.Terms, payload: Array) -> Half:
         """Decode a half of an exchange. Raises ProtocolError if it is malformed."""
-        size = self.z.size(piece)
         payload = payload.copy()  # its memory may belong to a socket
+        if not terms.layers:
+            return Half(terms, payload, _no_change())
         if not isinstance(terms.layers, int):
             if max(layer.magnitude for layer in terms.layers) * RESOLUTION > LARGEST:
                 raise ProtocolError("malformed exchange: a value is too large")
-            return Half(terms, payload, sparse.decode(terms.layers, payload, size))
-        if not terms.layers:
-            return Half(terms, payload, _no_change())
-        if terms.mixes and self._own_code:
-            values = self._own_code.expand(payload, size, self._blocks(piece))
+        elif terms.mixes and self._own_code:
+            values = self._own_code.expand(payload, self.z.size(piece), self._coder.blocks[piece])
             return Half(terms, payload, _in_integers(values))
-        if terms.layers == IN_FACTORS and self.has_factors:
-            return Half(terms, payload, factors.decode(payload, self._blocks(piece)))
-        if not self.has_dense_code:
-            raise ProtocolError("malformed exchange: this model has no dense code")
-        return Half(terms, payload, dense.decode(terms.layers, payload, size))
+        return Half(terms, payload, self._coder.decode(piece, terms.layers, payload))
 
     def squared_distance(self, piece: int, ours: Half, theirs: Half) -> float:
         """Estimate ‖q_i − q_j‖² from a sample. It lacks what the code has left out."""
@@ -298,43 +258,30 @@ class EdgeModel:
         peer_share = theirs.terms.weight / total if total else 0.5
         given = ours.vector.scaled(2 * own_share)
         taken = theirs.vector.scaled(2 * peer_share)
-        self._add_to_z(piece, given)
-        if ours.terms.mixes and theirs.terms.mixes:
-            self._take(piece, taken, ours.vector, -peer_share * RESOLUTION)
+        mixes = ours.terms.mixes and theirs.terms.mixes
+        factor = -peer_share * RESOLUTION
+        if mixes and self._slots.system.mix.tolist() == [0.5]:
+            self.z.receive(piece, taken, ours.vector, factor, 2 * own_share)
         else:
-            self._add_to_z(piece, taken)
+            self.z.add(piece, given)
+            self.z.add(piece, taken)
+            if mixes:
+                self._mix_all_slots(piece, taken, ours.vector, factor)
         state = self.pieces[piece]
         state.number += 1
         state.sent = None
         state.previous = ours
         return given, taken
 
-    def _add_to_z(self, piece: int, vector: Vector) -> None:
-        if isinstance(vector, FactorVector):
-            vector.add_to(self.z.make_room(piece, vector.largest))
-        elif isinstance(vector, DenseVector) or vector.positions.size:
-            self.z.add(piece, vector)
-
-    def _take(self, piece: int, taken: Vector, own: Vector, factor: float) -> None:
-        """Add `taken` to z and to the parameters, and `factor` times `own` to the parameters."""
+    def _mix_all_slots(self, piece: int, taken: Vector, own: Vector, factor: float) -> None:
+        """Move each state vector by its part of `taken`, and of `factor` times `own`."""
         slots = self._slots
-        chunks = self.z.chunks[piece]
-        span = self.z.spans[piece]
         mix = slots.system.mix.tolist()
-        if isinstance(taken, DenseVector) and isinstance(own, DenseVector) and mix == [0.5]:
-            change = (taken, UNIT), (own, factor)
-            earlier = slots.before_dense_change(chunks, change)
-            z = self.z.make_room(piece, taken.largest)
-            dense.receive(z, slots.array[0, span], earlier, *change, self._context.run_loop)
-            for scaled in change:
-                slots.instrument.on_dense(chunks, *scaled)
-            return
-        self._add_to_z(piece, taken)
         moved = np.zeros(self.z.size(piece), slots.array.dtype)
         taken.add_to(moved, UNIT)
         own.add_to(moved, factor)
         time = self._context.time
-        for chunk, where in slots.slices_within(chunks):
+        for chunk, where in slots.slices_within(self.z.chunks[piece]):
             part = moved[where]
             slots.drift(chunk, time)
             for slot, coefficient in zip(slots.system.slots, mix, strict=True):
@@ -384,10 +331,8 @@ def _share_left(changes: Changes, sent: SparseVector) -> float:
 
 def _sample(vector: Vector, size: int, stride: int) -> Array:
     """Return every `stride`-th value of a half."""
-    if isinstance(vector, DenseVector):
+    if not isinstance(vector, SparseVector):
         return vector.sample(0, stride, RESOLUTION)
-    if isinstance(vector, FactorVector):
-        return vector.part(0, size, RESOLUTION)[::stride]
     values = np.zeros(-(-size // stride))
     is_seen = vector.positions % stride == 0
     values[vector.positions[is_seen] // stride] = RESOLUTION * vector.integers[is_seen]

@@ -26,14 +26,15 @@ from typing import Any
 from msgspec.structs import replace
 
 from decent.errors import ProtocolError
-from decent.worker.codes.common import UNIT
+from decent.worker.codes.coder import IN_FACTORS
+from decent.worker.codes.common import UNIT, Vector
 from decent.worker.codes.dense import payload_bytes
 from decent.worker.codes.sparse import SparseVector
+from decent.worker.codes.tensors import Tensors
 from decent.worker.context import Context
 from decent.worker.flow import ChunkStream, SendWindow
 from decent.worker.gossip import choice
-from decent.worker.gossip.blocks import Tensors
-from decent.worker.gossip.edge import IN_FACTORS, EdgeModel, Half, Vector
+from decent.worker.gossip.edge import EdgeModel, Half
 from decent.worker.pairs.mixing import ChunkMixer
 from decent.worker.peers.events import MERGING
 from decent.worker.peers.peer import Peer, Peers
@@ -355,7 +356,7 @@ class EdgeGossip:
             return 0.0
         degree = max(1, len(self.peers.neighbours))
         round_trip_s = edge.peer.least_round_trip_s
-        return choice.bits_of_factors(context, edge.link, self.slots.values, degree, round_trip_s)
+        return choice.bits_on_edge(context, edge.link, self.slots.values, degree, round_trip_s)
 
     # one exchange
 
@@ -528,8 +529,7 @@ class EdgeGossip:
             )
         context.stats.values_mixed += size
         if ours.terms.layers == IN_FACTORS:
-            context.stats.factored_values += size
-            context.stats.factor_bytes += ours.payload.nbytes
+            context.stats.count_factors(size, ours.payload.nbytes)
         self.mixing.meter.count(size / self.slots.values, context.time)
         if edge.is_idle:
             context.stats.completed += 1

@@ -37,6 +37,7 @@ class ContinuousMethod(Method):
             parts.on_model,
             parts.settings.lr_power,
             parts.settings.first_step,
+            parts.settings.shapes,
         )
         parts.wait.exchanges = self
         parts.context.staleness.is_mixing = lambda: not means.replica.catches_up

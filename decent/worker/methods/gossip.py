@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from decent.worker.codes.tensors import Tensors
 from decent.worker.continuous.shares import relative_weight
-from decent.worker.gossip.blocks import Tensors
 from decent.worker.gossip.exchanges import EdgeGossip
 from decent.worker.gossip.outliers import StepScreen
 from decent.worker.gossip.rounding import EdgeEncoding

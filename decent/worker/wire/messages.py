@@ -706,7 +706,7 @@ class Content(msgspec.Struct, frozen=True, array_like=True):
 
     `root` identifies the initial common model. `previous` is the checksum of the sender's update
     before. The numbers after those of the pieces stand for blocks (see `continuous.blocks`).
-    A dense update has its bits for each value in place of `layers`.
+    In place of `layers`, a dense update has its bits for each value, and one in factors has 3.
     """
 
     root: Count
@@ -714,7 +714,7 @@ class Content(msgspec.Struct, frozen=True, array_like=True):
     number: Count
     previous: Count
     piece: Count
-    layers: Layers | Annotated[int, msgspec.Meta(ge=1, le=2)]
+    layers: Layers | Annotated[int, msgspec.Meta(ge=1, le=3)]
 
 
 class Timing(msgspec.Struct, frozen=True, array_like=True):
@@ -851,10 +851,10 @@ class Values(ContinuousMessage, frozen=True):
 class Terms(msgspec.Struct, frozen=True, array_like=True):
     """The metadata of one end's half of an exchange in one bit (see `gossip.edge`).
 
-    `layers` are as in an update, 3 for low-rank factors, or 0 if nothing has changed. `check` is a
-    checksum of the edge's vector z. The exchange changes the models only if both halves say that it
-    `mixes`. The code has `left` out this share of the squared norm. The half was taken from a model
-    that had `reached` this step; it may be repeated much later.
+    `layers` are as in an update, or 0 if nothing has changed. `check` is a checksum of the edge's
+    vector z. The exchange changes the models only if both halves say that it `mixes`. The code has
+    `left` out this share of the squared norm. The half was taken from a model that had `reached`
+    this step; it may be repeated much later.
     """
 
     layers: Layers | Annotated[int, msgspec.Meta(ge=0, le=3)]
