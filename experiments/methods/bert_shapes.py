@@ -1,19 +1,26 @@
-"""Measure what gossip costs one core, with BERT-base's shapes behind 20 Mbit/s.
+"""Measure what factors cost one core, with BERT-base's shapes.
 
-    python experiments/methods/bert_shapes.py      about three minutes, and 5 GB
+    python experiments/methods/bert_shapes.py exchange     next to the last release
+    python experiments/methods/bert_shapes.py bert         behind 20 Mbit/s, at the pace of a GPU
 
-Two workers exchange made-up changes in virtual time, at the pace of a GPU. Their processor time is
-real, and so are the costs by which they choose the code. The rows replace the table in the README.
+Two workers exchange made-up changes in virtual time. Their processor time is real, and so are the
+costs by which they choose the code. Each part takes about two minutes and 6 GB, and replaces its
+table in the README.
 """
 
 from __future__ import annotations
 
 import math
+import os
+import subprocess
 import sys
 import time
-import tracemalloc
+from collections.abc import Iterator
 from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
 
+import click
 import numpy as np
 
 HERE = Path(__file__).resolve().parent
@@ -23,9 +30,9 @@ from stored_tables import Row, store_rows  # noqa: E402
 
 from decent.dynamics import Gossip  # noqa: E402
 from decent.runtime.communicator.calibration import measure_costs, with_factors  # noqa: E402
-from decent.schedule import Poisson, stream  # noqa: E402
-from decent.simulation.cluster import Pace  # noqa: E402
-from decent.system.tuning import set_blas_threads  # noqa: E402
+from decent.schedule import Continuous, Poisson, stream  # noqa: E402
+from decent.simulation.cluster import Cluster, Pace  # noqa: E402
+from decent.system.tuning import keep_freed_memory, set_blas_threads  # noqa: E402
 from decent.testing import Limits, Network, StepClock, cluster  # noqa: E402
 from decent.topology import Link, family  # noqa: E402
 from decent.topology.capacity import CHUNK  # noqa: E402
@@ -37,51 +44,102 @@ SHAPES = (30522, 768), (512, 768), (2, 768), (768,), (768,), *LAYER * 12
 VALUES = sum(map(math.prod, SHAPES))
 STEP_S = 0.093
 BPS = 20e6
-SETTLE_S, MEASURED_S = 7, 12
+SETTLE_S, MEASURED_S = 3, 5
+RELEASE = "ef54d4cb"
+BITS = 0.017, 0.05, 0.15
+ROUNDS = 4
 
 
-def measure(name: str, costs: Costs, sends_factors: bool) -> Row:
-    pair = family("complete", 2).with_models_per_worker(4)
+def pair_of(method: str, limits: Limits, step_s: float, **options: Any) -> Cluster:
+    """Return two workers whose parameters have just begun to differ."""
+    pair = family("complete", 2).with_models_per_worker(20)
+    if method == "gossip":
+        options["codec"] = codecs.get("sign")
     workers = cluster(
         pair,
         Gossip(),
-        Poisson(),
+        Poisson() if method == "gossip" else Continuous(),
         initial=np.zeros((1, VALUES), np.float32),
-        network=Network(pair, Link(0.02), uplink_bps=BPS),
-        limits=Limits(CHUNK, costs=costs),
+        network=Network(pair, Link(0.02), uplink_bps=options.pop("bps", None)),
+        limits=limits,
         clock=StepClock,
-        codec=codecs.get("sign"),
-        shapes=SHAPES if sends_factors else (),  # without matrices, gossip sends signs
         steps=10_000,
         learner=lambda worker: None,
-        paces=[Pace(STEP_S)] * 2,
+        paces=[Pace(step_s)] * 2,
+        **options,
     )
-    workers.run(STEP_S / 2)  # z begins with the same model at both ends
+    workers.run(step_s / 2)  # z begins with the same model at both ends
     for me, worker in workers.workers.items():
-        stream(0, "changes", me).standard_normal(dtype=np.float32, out=worker.slots.array[0])
-        worker.slots.array[0] *= 1e-3
-    tracemalloc.start()
-    workers.run(SETTLE_S)
-    _, peak = tracemalloc.get_traced_memory()
-    tracemalloc.stop()  # which slows everything down
+        stream(0, "changes", me).random(dtype=np.float32, out=worker.slots.array[0])
+        worker.slots.array[0] -= 0.5
+        worker.slots.array[0] *= 3e-3
+    return workers
+
+
+def run_for(workers: Cluster, seconds: float) -> tuple[float, float, float]:
+    """Return a worker's processor time, and the models in factors and the bytes that it sent."""
     stats = workers.workers[0].context.stats
-    mixed, factored, sent = stats.values_mixed, stats.factored_values, stats.bytes_sent
+    factored, sent = stats.factored_values, stats.bytes_sent
     began_s = time.process_time()
-    workers.run(SETTLE_S + MEASURED_S)
-    took_s = time.process_time() - began_s
-    mixed = stats.values_mixed - mixed
-    return {
-        "code": name,
-        "in factors, %": round(100 * (stats.factored_values - factored) / mixed),
-        "steps for an exchange": round(MEASURED_S / STEP_S * VALUES / mixed),
-        "Mbit/s": round(8e-6 * (stats.bytes_sent - sent) / MEASURED_S, 1),
-        "of a core, %": round(100 * took_s / 2 / MEASURED_S),
-        "copies of the model, with z": round(peak / 2 / (4 * VALUES), 2),
-    }
+    workers.run(workers.now_s + seconds)
+    took_s = (time.process_time() - began_s) / 2
+    return took_s, (stats.factored_values - factored) / VALUES, stats.bytes_sent - sent
+
+
+def exchange_s(bits: float) -> float:
+    """Return the processor time of one end for an exchange of gossip with so many `bits`."""
+    limits = Limits(CHUNK, bandwidth=bits * VALUES / 8 / 10, costs=Costs(*[1e-12] * 6))
+    workers = pair_of("gossip", limits, 10.0, shapes=SHAPES)
+    workers.run(22)
+    rounds = [run_for(workers, 10) for _ in range(ROUNDS)]
+    return min(took_s / models for took_s, models, _ in rounds)
+
+
+def next_to_release() -> Iterator[Row]:
+    project = HERE.parents[1]
+    with TemporaryDirectory() as release:
+        subprocess.run(["git", "clone", "-q", "--no-checkout", project, release], check=True)
+        subprocess.run(["git", "checkout", "-q", RELEASE], cwd=release, check=True)
+        for bits in BITS:
+            command = [sys.executable, __file__, "exchange", "--bits", str(bits)]
+            before_s, now_s = (
+                float(subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(each)}))
+                for each in (release, project)
+            )
+            yield {
+                "bits for a value": bits,
+                f"ns for a value, {RELEASE}": round(1e9 * before_s / VALUES, 1),
+                "now": round(1e9 * now_s / VALUES, 1),
+                "ratio": round(now_s / before_s, 2),
+            }
+
+
+def at_the_pace_of_a_gpu() -> Iterator[Row]:
+    costs = with_factors(measure_costs(VALUES, threads=1))
+    click.echo(costs)
+    for method in "gossip", "all":
+        workers = pair_of(method, Limits(CHUNK, costs=costs), STEP_S, shapes=SHAPES, bps=BPS)
+        workers.run(SETTLE_S)
+        took_s, models, sent = run_for(workers, MEASURED_S)
+        yield {
+            "method": method,
+            "steps for an exchange": round(MEASURED_S / STEP_S / models, 1),
+            "Mbit/s": round(8e-6 * sent / MEASURED_S, 1),
+            "of a core, %": round(100 * took_s / MEASURED_S),
+        }
+
+
+@click.command(help=__doc__.partition("\n")[0])
+@click.argument("part", type=click.Choice(["exchange", "bert"]))
+@click.option("--bits", type=float, help="Only print the seconds of an exchange with these bits.")
+def main(part: str, bits: float | None) -> None:
+    set_blas_threads(1)
+    keep_freed_memory()
+    if bits:
+        click.echo(exchange_s(bits))
+    else:
+        store_rows(HERE, part, next_to_release() if part == "exchange" else at_the_pace_of_a_gpu())
 
 
 if __name__ == "__main__":
-    set_blas_threads(1)
-    here = with_factors(measure_costs(VALUES, threads=1))
-    codes = {"signs": False, "chosen": True}
-    store_rows(HERE, "bert", (measure(name, here, each) for name, each in codes.items()))
+    main()

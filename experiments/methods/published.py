@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import math
-import sys
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 import numpy as np
 import torch
 from methods.cells import Cell, PartLearner, Result
-
-sys.path.append(str(Path(__file__).parents[1] / "worth"))
 from methods.rivals import Run, sparse_loco, streaming_diloco, streaming_endings
 
 GRADIENT_BITS = 16

@@ -1,9 +1,9 @@
 """Compare the methods on uplinks of 0.03 bits, with a pretrained model, in virtual time.
 
-    python experiments/methods/slow_links.py slow      four workers and all rivals, on three seeds
-    python experiments/methods/slow_links.py tuned     gossip with a search for its own rate
-    python experiments/methods/slow_links.py busy      both codes, if the processor sets the pace
-    python experiments/methods/slow_links.py others    2 and 8 workers, and a longer training
+    python experiments/methods/slow_links.py tuned     decent with four workers, on three seeds
+    python experiments/methods/slow_links.py slow      the published methods, likewise
+    python experiments/methods/slow_links.py eight     decent with eight workers, on one seed
+    python experiments/methods/slow_links.py long      with four times the steps, on one seed
 
 Each part stores its rows in results/, and replaces its table in the README. An interrupted run
 continues from runs/slow-links-so-far.jsonl.
@@ -25,12 +25,11 @@ HERE = Path(__file__).resolve().parent
 sys.path[0] = str(HERE.parent)
 
 from methods import published  # noqa: E402
-from methods.cells import Cell, PartLearner, Result, together  # noqa: E402
+from methods.cells import Cell, Result, together  # noqa: E402
 from methods.experiment import GOSSIP, Choice, Trainings, mean_of  # noqa: E402
 from stored_tables import Row, store_rows  # noqa: E402
 
 from decent.worker.costs import Costs  # noqa: E402
-from decent.worker.gossip.choice import RANK_WORK, SOONER  # noqa: E402
 from experiments.tools.reproduce.provenance import (  # noqa: E402
     KeptResults,
     digest_code,
@@ -47,19 +46,20 @@ SEARCHES: Searches = {
     "SparseLoCo": {"outer": (0.125, 0.18, 0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0), "rate": RATES},
     "PowerSGD": {"rank": (1, 2, 4), "rate": RATES},
 }
-BERT_BITS = 0.017
-"""of BERT-base behind 20 Mbit/s, at steps of 0.093 s"""
-IN_SIGNS: dict[str, Any] = {"shapes": ()}
-"""Gossip sends only signs if it does not know the matrices of the model."""
-OWN: dict[str, tuple[list[str], dict[str, Any]]] = {
-    "gossip": ([GOSSIP], {}),
-    "gossip in signs": ([GOSSIP], IN_SIGNS),
-    "all": ([], {}),
+CORE = Costs(3e-9, 40e-9, 1e-9, 0.6e-9, 2e-9, 20e-9)
+"""as `bert_shapes.py bert` has printed them, rounded"""
+BERT_VALUE_S, CELL_VALUE_S = 0.093 / 109e6, 1 / 7.09e6
+"""the time of a step for each parameter"""
+AT_BERTS_PACE = Costs(*(each * CELL_VALUE_S / BERT_VALUE_S for each in CORE))
+OWN: dict[str, list[str]] = {
+    "gossip": [GOSSIP],
+    "all": [],
+    "gossip on a ring": [GOSSIP, "topology.name=ring"],
 }
-"""the settings and limits of decent's contenders, which get the best rate of one machine"""
+"""the settings of decent's contenders"""
 RIVALS_CODE = [
-    *(HERE / name for name in ("cells.py", "published.py")),
-    *(HERE.parent / "worth" / name for name in ("problems.py", "rivals.py")),
+    *(HERE / name for name in ("cells.py", "published.py", "rivals.py")),
+    HERE.parent / "problems.py",
 ]
 """what the rivals run, so that a change of decent's workers does not repeat their searches"""
 
@@ -74,8 +74,7 @@ class SlowTrainings(Trainings):
         options = dict(choice)
         given = self.cell, self.cell.lr * options.pop("rate"), seed
         if contender in OWN:
-            words, limits = OWN[contender]
-            return Result(*self.once(together, *given, words, **limits))
+            return Result(*self.once(together, *given, OWN[contender], costs=AT_BERTS_PACE))
         if contender == "Streaming DiLoCo":
             ending = int(options.pop("last_mean"))
             return Result(*self.once(published.streaming_with_both_ends, *given, **options)[ending])
@@ -85,7 +84,7 @@ class SlowTrainings(Trainings):
         return Result(*self.once(rival, *given, **options))
 
     def row(self, contender: str, seeds: Sequence[int]) -> Row:
-        choice = self.tuned(contender if contender in self.searches else "alone")
+        choice = self.tuned(contender)
         results = [self.result(contender, choice, seed) for seed in seeds]
         mean = mean_of(results)
         spread = f" ± {stdev(each.loss for each in results):.3f}" if len(seeds) > 1 else ""
@@ -104,47 +103,34 @@ def trainings_of(cell: Cell, searches: Searches = SEARCHES) -> SlowTrainings:
     return SlowTrainings(cell, kept, digest_experiment(HERE), searches)
 
 
-def on_busy_processors() -> Iterator[Row]:
-    """Compare the codes on a processor that is just fast enough for the rule to choose factors."""
-    cell = replace(CELL, bits=BERT_BITS)
-    trainings = trainings_of(cell)
-    lr = cell.lr * trainings.tuned("alone")["rate"]
-    values = PartLearner(cell, lr, 0).vector.size
-    factors_s = 1 / BERT_BITS / (1.1 * SOONER) / (1 + RANK_WORK) / values
-    slow = Costs(factors_s=factors_s, factor_bit_s=3 * factors_s)  # the ratio of a real core
-    for code, limits in ("signs", IN_SIGNS), ("factors", {"costs": slow}):
-        result = Result(*trainings.once(together, cell, lr, SEEDS[0], [GOSSIP], **limits))
-        yield {
-            "code": code,
-            "loss": result.loss,
-            "seconds": round(result.seconds),
-            "of these, the end": round(result.end_s),
-            "speed-up": f"{trainings.speedup(result, SEEDS[:1]):.2f}",
-        }
+def of_decent() -> Iterator[Row]:
+    searches = SEARCHES | {each: {"rate": RATES} for each in OWN}
+    return (trainings_of(CELL, searches).row(each, SEEDS) for each in ("alone", "gossip", "all"))
 
 
-def with_other_sizes() -> Iterator[Row]:
-    for workers, steps in (2, CELL.steps), (8, CELL.steps), (4, 4 * CELL.steps):
-        trainings = trainings_of(replace(CELL, workers=workers, steps=steps))
-        for contender in "alone", "gossip":
-            yield {"workers": workers, "steps": steps} | trainings.row(contender, SEEDS[:1])
+def of_published() -> Iterator[Row]:
+    return (trainings_of(CELL).row(each, SEEDS) for each in SEARCHES)
 
 
-def compare() -> Iterator[Row]:
-    return (
-        trainings_of(CELL).row(each, SEEDS) for each in dict.fromkeys(["alone", *OWN, *SEARCHES])
-    )
+def with_eight_workers() -> Iterator[Row]:
+    for contender, rate in ("gossip", 1), ("all", 1), ("all", 0.5), ("gossip on a ring", 1):
+        searches = SEARCHES | {contender: {"rate": [rate]}}
+        yield trainings_of(replace(CELL, workers=8), searches).row(contender, SEEDS[:1])
 
 
-def with_own_rate() -> Iterator[Row]:
-    yield trainings_of(CELL, SEARCHES | {"gossip": {"rate": RATES}}).row("gossip", SEEDS)
+def with_more_steps() -> Iterator[Row]:
+    searches: Searches = {"alone": {"rate": [2]}, "gossip": {"rate": [1]}, "all": {"rate": [1]}}
+    for workers in 4, 8:
+        trainings = trainings_of(replace(CELL, workers=workers, steps=4 * CELL.steps), searches)
+        for contender in searches:
+            yield {"workers": workers} | trainings.row(contender, SEEDS[:1])
 
 
 PARTS: dict[str, Callable[[], Iterator[Row]]] = {
-    "slow": compare,
-    "tuned": with_own_rate,
-    "busy": on_busy_processors,
-    "others": with_other_sizes,
+    "tuned": of_decent,
+    "slow": of_published,
+    "eight": with_eight_workers,
+    "long": with_more_steps,
 }
 
 
