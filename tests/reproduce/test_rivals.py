@@ -105,6 +105,7 @@ def test_the_tables_show_the_stored_runs() -> None:
     assert json.loads(page.TABLE.read_text())["rows"] == list(page.reported_rows(Records()))
 
 
+@pytest.mark.long
 def test_the_plain_layer_computes_what_gpt2_computes() -> None:
     transformers = pytest.importorskip("transformers")
     torch.manual_seed(0)
