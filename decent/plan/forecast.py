@@ -180,7 +180,7 @@ def _forecast_continuous(
     plan = budget.plan_dense_round(parameters, rate, work_s, least_s, steps * step_s, affordable)
     if plan is not None and parameters >= Limits.dense_from:
         steps = round(plan.seconds / step_s)
-        per_round = 8 * dense.payload_bytes(parameters, plan.bits) / parameters
+        per_round = 8 * dense.payload_bytes(parameters, int(plan.bits)) / parameters
         share = 1.0
     return {
         "bits": bits if bits < math.inf else None,

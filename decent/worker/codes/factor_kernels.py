@@ -23,22 +23,22 @@ Product = tuple[Array, Array, Array, np.float32, np.float32]
 Four = tuple[np.float32, np.float32, np.float32, np.float32]
 
 
-@numba.njit
+@compiled(may_fuse=True)
 def _column(rows: Array, k: int) -> Four:
     return rows[0, k], rows[1, k], rows[2, k], rows[3, k]
 
 
-@numba.njit
+@compiled(may_fuse=True)
 def _dot(a: Four, b: Four) -> np.float32:
     return a[0] * b[0] + a[1] * b[1] + a[2] * b[2] + a[3] * b[3]
 
 
-@numba.njit
+@compiled(may_fuse=True)
 def _plus(a: Four, factor: np.float32, b: Four) -> Four:
     return a[0] + factor * b[0], a[1] + factor * b[1], a[2] + factor * b[2], a[3] + factor * b[3]
 
 
-@numba.njit
+@compiled(may_fuse=True)
 def _add_product(a: Four, b: Four, c: Four, d: Four, rows: Array, out: Array) -> None:
     """Add the product of the matrix with the rows a to d and of four `rows` to `out`."""
     for k in range(rows.shape[1]):

@@ -29,8 +29,11 @@ def read_only(kind: Any) -> Any:
 def compiled(
     *signatures: tuple[Any, ...], may_reorder: bool = True, may_fuse: bool = False
 ) -> Callable[[Loop], Loop]:
-    """Compile a loop at once, for these types of the arguments after the first two integers."""
-    typed = [(int64, int64, *each) for each in signatures]
+    """Compile a loop at once, for these types of the arguments after the first two integers.
+
+    Without any types, it is a part of other loops, and is compiled with them.
+    """
+    typed = [(int64, int64, *each) for each in signatures] or None
     # Sums may be reordered, but infinity and NaN have to show in them.
     fastmath = {"reassoc"} if may_reorder else set()
     if may_fuse:  # a product and a sum into one instruction
