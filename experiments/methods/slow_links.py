@@ -46,7 +46,7 @@ SEARCHES: Searches = {
     "SparseLoCo": {"outer": (0.125, 0.18, 0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0), "rate": RATES},
     "PowerSGD": {"rank": (1, 2, 4), "rate": RATES},
 }
-CORE = Costs(3e-9, 40e-9, 1e-9, 0.6e-9, 2e-9, 20e-9)
+CORE = Costs(3.8e-9, 72e-9, 1.9e-9, 1e-9, 3.5e-9, 35e-9)
 """as `bert_shapes.py bert` has printed them, rounded"""
 BERT_VALUE_S, CELL_VALUE_S = 0.093 / 109e6, 1 / 7.09e6
 """the time of a step for each parameter"""
@@ -104,7 +104,7 @@ def trainings_of(cell: Cell, searches: Searches = SEARCHES) -> SlowTrainings:
 
 
 def of_decent() -> Iterator[Row]:
-    searches = SEARCHES | {each: {"rate": RATES} for each in OWN}
+    searches = SEARCHES | {each: {"rate": [1]} for each in OWN}
     return (trainings_of(CELL, searches).row(each, SEEDS) for each in ("alone", "gossip", "all"))
 
 
