@@ -28,7 +28,7 @@ from decent.testing import (
 )
 from decent.topology import Link, Topology, family
 from decent.worker import Packet, Worker
-from decent.worker.means.reduction import spanning_tree
+from decent.worker.means.reduction import spanning_tree, spanning_trees
 from decent.worker.wire import messages as m
 
 from .common import examples
@@ -402,3 +402,9 @@ def test_an_invalid_weight_is_refused(weight: float) -> None:
     c = merged(family("line", 2), steps=1, weights=[weight, 1.0]).run(60.0)
     assert "weight in a merge" in c.down[0]
     assert c.merges[1].among == (1,)
+
+
+def test_a_worker_with_only_slow_edges_is_a_leaf_of_all_trees() -> None:
+    trees = spanning_trees(family("complete", 4), slow={(0, 1), (0, 2), (0, 3)})
+    assert sorted(tree[0] for tree in trees) == [1, 2, 3]
+    assert not any(0 in tree.values() for tree in trees)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from functools import partial
+from itertools import filterfalse
 from statistics import median
 
 import numpy as np
@@ -665,13 +666,10 @@ class Sender:
     def _choose_code(self, round: SendRound, step_s: float) -> None:
         """Turn a round that was planned for the sparse code into one in factors or in signs."""
         least_s = self._context.handover.interval * step_s
-        nbytes = self._replica.slots.values / 8
-        known_s = (self._wait.transfer_s(each.peer.id, nbytes) for each in self._replica.live_peers)
-        transfer_s = max(filter(math.isfinite, known_s), default=0.0)
         sparse_s = max(self.round_s, self._budget.least_round_s)
         # The correction of drift, and the step size of sites, are made for the other codes.
         may_factor = not (self._progress.data_differ or self._context.limits.sites)
-        if may_factor and (plan := self._budget.plan_factors(least_s, transfer_s)):
+        if may_factor and (plan := self._budget.plan_factors(least_s, self._bit_transfer_s())):
             round.factor_bits = plan.bits
         elif plan := self._budget.plan_dense(least_s, sparse_s):
             round.bits = int(plan.bits)
@@ -681,6 +679,13 @@ class Sender:
         self.round_s = round.seconds
         self._planned_steps = min(self._planned_steps, max(1, int(plan.seconds / step_s)))
         self.next_step = round.steps + self._planned_steps
+
+    def _bit_transfer_s(self) -> float:
+        """Return the time of one bit for each value on the slowest link that is measured."""
+        peers = (each.peer.id for each in self._replica.live_peers)
+        remote = filterfalse(self._context.has_free_link_to, peers)
+        times_s = (self._wait.transfer_s(each, self._replica.slots.values / 8) for each in remote)
+        return max(filter(math.isfinite, times_s), default=0.0)
 
     def _is_late(self, deadline_s: float) -> bool:
         if self.ending and self._context.stats.unsent_share > MUCH_UNSENT:

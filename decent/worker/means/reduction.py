@@ -125,16 +125,14 @@ def spanning_trees(
     for worker, parent in first.items():
         if parent is not None and parent not in neighbours(worker):
             return [first]
-    # A worker with only slow edges is no root, or it would send its chunks over all of them.
-    roots = [
-        worker
-        for worker in sorted(first)
-        if any(
-            k in first and (min(worker, k), max(worker, k)) not in slow for k in neighbours(worker)
-        )
-    ]
-    roots = (roots or sorted(first))[:MAX_TREES]
-    return [spanning_tree(topology, dead, root, slow) for root in roots]
+
+    def has_fast_edge(worker: int) -> bool:
+        edges = ((min(worker, k), max(worker, k)) for k in neighbours(worker) if k in first)
+        return any(edge not in slow for edge in edges)
+
+    # A root sends its chunks over all its edges.
+    roots = sorted(filter(has_fast_edge, first)) or sorted(first)
+    return [spanning_tree(topology, dead, root, slow) for root in roots[:MAX_TREES]]
 
 
 class TreePosition(NamedTuple):
@@ -216,7 +214,7 @@ class TreeAllReduce:
         self._encoded: dict[int, Array] = {}  # chunk → its bytes, if its values were encoded
         self._agreed = 0  # once begun: the checksum of the reference that all workers have, or 0
         self._floor = 0
-        self._is_outdone = False  # this worker's model is behind that of another in the mean
+        self._is_outdone = False  # this worker's model is behind one that counts in the mean
         self._begun_at = 0.0, 0  # the time, and the chunks that it had then
         self._fetched_of: tuple[int, ...] | None = None  # the dead workers of a held result
         self._use_tree(self.dead)
@@ -506,7 +504,7 @@ class TreeAllReduce:
         slow = tuple(
             sorted({*below, *self.slow_edges(), *self.encoding.slow_edges()})[: m.MAX_REPORTS]
         )
-        floor = self.context.staleness.floor(self.context.now_s)
+        floor = self.context.staleness.floor(self.context.now_s) if self.offered else 0
         terms: dict[str, Any] = {
             "reference": reference,
             "floor": max([floor, *(each.floor for each in self._ready.values())]),
@@ -670,8 +668,9 @@ class TreeAllReduce:
         self.rounded = None
         self._floor = floor
         staleness = self.context.staleness
-        self._is_outdone = self.is_of_models and staleness.reached < floor
-        self.is_behind = self._is_outdone or (self.is_of_models and staleness.is_behind)
+        self.is_behind = self.is_of_models and (staleness.is_behind or staleness.reached < floor)
+        all_count = not any(map(verdict.leaves_out, range(self.topology.n)))
+        self._is_outdone = self.is_behind and staleness.reached < floor and all_count
         self._keep_chunks(min(kept, self._kept))
         self._begun_at = self.context.now_s, self._kept
         if not self._kept:
