@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections import defaultdict
 from pathlib import Path
 
 import reference
@@ -40,14 +41,15 @@ def table_of_methods() -> str:
     return "\n".join(lines) + "\n"
 
 
-def table_of_slow_links() -> str:
-    """Return the comparison on slow links, with gossip at its own best rate."""
-    stored = [json.loads((RESULTS / f"{name}.json").read_text()) for name in ("slow", "tuned")]
-    rows = {row["method"]: row for part in stored for row in part["rows"]}
-    del rows["gossip in signs"]
-    names = {"alone": "one machine", "gossip": "**decent's gossip**", "all": "decent's default"}
-    cells = ([names.get(name, name), row["loss"], row["speed-up"]] for name, row in rows.items())
-    return reference.markdown(("method", "held-out loss", "speed-up"), cells)
+def table_of_rivals() -> str:
+    """Return the speed-up and the loss of each program, on each uplink."""
+    rows = json.loads((ROOT / "experiments/rivals/results/table.json").read_text())["rows"]
+    uplinks = dict.fromkeys(f"{row['Mbit/s']:g} Mbit/s" for row in rows)
+    entries = defaultdict[str, list[str]](list)
+    for row in rows:
+        entry = f"{row['speed-up']} ({row['loss']})" if "speed-up" in row else row["loss"]
+        entries[row["contender"]].append(entry)
+    return reference.markdown(("", *uplinks), ([name, *each] for name, each in entries.items()))
 
 
 def stored_summary() -> str:
@@ -82,7 +84,7 @@ def default(setting: DeclaredSetting) -> str:
 TABLES = {
     "settings": table,
     "methods": table_of_methods,
-    "slow": table_of_slow_links,
+    "rivals": table_of_rivals,
     "summary": stored_summary,
     "defaults": reference.table_of_defaults,
     "messages": reference.table_of_messages,

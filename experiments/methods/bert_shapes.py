@@ -10,6 +10,7 @@ table in the README.
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import subprocess
@@ -86,13 +87,13 @@ def run_for(workers: Cluster, seconds: float) -> tuple[float, float, float]:
     return took_s, (stats.factored_values - factored) / VALUES, stats.bytes_sent - sent
 
 
-def exchange_s(bits: float) -> float:
-    """Return the processor time of one end for an exchange of gossip with so many `bits`."""
+def exchange_cost(bits: float) -> tuple[float, float]:
+    """Return the processor time and the bytes of one end of gossip, on a link of so many `bits`."""
     limits = Limits(CHUNK, bandwidth=bits * VALUES / 8 / 10, costs=Costs(*[1e-12] * 6))
     workers = pair_of("gossip", limits, 10.0, shapes=SHAPES)
     workers.run(22)
     rounds = [run_for(workers, 10) for _ in range(ROUNDS)]
-    return min(took_s / models for took_s, models, _ in rounds)
+    return min((took_s / models, sent / models) for took_s, models, sent in rounds)
 
 
 def next_to_release() -> Iterator[Row]:
@@ -102,15 +103,16 @@ def next_to_release() -> Iterator[Row]:
         subprocess.run(["git", "checkout", "-q", RELEASE], cwd=release, check=True)
         for bits in BITS:
             command = [sys.executable, __file__, "exchange", "--bits", str(bits)]
-            before_s, now_s = (
-                float(subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(each)}))
-                for each in (release, project)
+            (before_s, bytes_before), (now_s, bytes_now) = (
+                json.loads(subprocess.check_output(command, env=os.environ | {"PYTHONPATH": each}))
+                for each in (release, str(project))
             )
             yield {
                 "bits for a value": bits,
                 f"ns for a value, {RELEASE}": round(1e9 * before_s / VALUES, 1),
                 "now": round(1e9 * now_s / VALUES, 1),
-                "ratio": round(now_s / before_s, 2),
+                "ratio of the times": round(now_s / before_s, 2),
+                "of the bytes sent": round(bytes_now / bytes_before, 2),
             }
 
 
@@ -131,12 +133,12 @@ def at_the_pace_of_a_gpu() -> Iterator[Row]:
 
 @click.command(help=__doc__.partition("\n")[0])
 @click.argument("part", type=click.Choice(["exchange", "bert"]))
-@click.option("--bits", type=float, help="Only print the seconds of an exchange with these bits.")
+@click.option("--bits", type=float, help="Only print the cost of an exchange with these bits.")
 def main(part: str, bits: float | None) -> None:
     set_blas_threads(1)
     keep_freed_memory()
     if bits:
-        click.echo(exchange_s(bits))
+        click.echo(json.dumps(exchange_cost(bits)))
     else:
         store_rows(HERE, part, next_to_release() if part == "exchange" else at_the_pace_of_a_gpu())
 

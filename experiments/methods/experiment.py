@@ -110,7 +110,7 @@ class Trainings:
             return self.tuned("alone")
         ladders = self.searches.get(contender, {})
         choice = {key: values[len(values) // 2] for key, values in ladders.items()}
-        before = None
+        before = None if any(len(values) > 1 for values in ladders.values()) else choice
         while choice != before:
             before = choice
             for key, values in ladders.items():

@@ -9,6 +9,9 @@ from experiments.rivals.contenders import CONTENDERS, RATES_ALONE, SEARCH_SEED, 
 from experiments.rivals.records import Outcome, Run, Settings
 from experiments.rivals.speedups import calculated_seconds, seconds_alone
 
+SLOW_MBPS, SLOW_RATE = 4.5, 0.5
+"""Below half a bit, decent gets this share of one machine's rate, as in experiments/methods."""
+
 
 class Trial(NamedTuple):
     """What some settings have reached in the search, on one uplink."""
@@ -52,9 +55,10 @@ class Contest:
         return trials
 
     def reported_run(self, name: str, mbps: float, seed: int) -> Run:
-        """Return the run that the table shows. decent gets only the rate of one machine."""
+        """Return the run that the table shows. decent has no search of its own."""
         if CONTENDERS[name].is_decent:
-            settings = self.best_alone(STEPS)
+            share = SLOW_RATE if mbps < SLOW_MBPS else 1.0
+            settings = {"rate": share * self.best_alone(STEPS)["rate"]}
         else:
             settings = max(self.search(name, mbps), key=lambda each: each.speedup).settings
         return Run(name, settings, seed, STEPS, mbps)
