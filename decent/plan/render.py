@@ -28,7 +28,7 @@ def render_forecast(forecast: dict[str, Any]) -> RenderableType:
         return Group(rows, "", _judge_link_speed(forecast["continuous"]["bits"]))
     if gossip := forecast["gossip"]:
         bits = gossip["sent_bits"] if gossip["limit"] == "links" else None
-        return Group(rows, "", _judge_link_speed(bits, is_gossip=True))
+        return Group(rows, "", _judge_link_speed(bits))
     if not edges or forecast["means"]:
         return rows
     table = make_table(
@@ -46,21 +46,16 @@ def render_forecast(forecast: dict[str, Any]) -> RenderableType:
     return Group(rows, Padding(table, (1, 0)), *_advise_on_rate(forecast, edges[0]))
 
 
-def _judge_link_speed(bits: float | None, is_gossip: bool = False) -> str:
+def _judge_link_speed(bits: float | None) -> str:
     """Say whether links that carry `bits` per parameter and step are fast enough."""
     if bits is None or bits >= GOOD_BITS:
         return "The links are fast enough for this model."
     remedy = "Make steps longer by gradient accumulation, or train an adapter"
     if bits >= LEAST_BITS:
         return f"The links are slow for this model: further machines will help less. {remedy}."
-    if is_gossip:
-        return (
-            "The links are too slow for the signs in this forecast. If the model has wide "
-            f"matrices, gossip sends low-rank factors more often, and ends sooner. {remedy}."
-        )
     return (
-        "More machines will hardly help on these links, and one alone may be faster. If the model "
-        f"has wide matrices, as a transformer has, choose --averaging gossip. {remedy}."
+        "On these links, more machines will hardly help, unless the model has wide matrices, as a "
+        f"transformer has. Workers then send low-rank factors, which this forecast lacks. {remedy}."
     )
 
 
