@@ -1,6 +1,6 @@
 """Measure what factors cost one core, with BERT-base's shapes.
 
-    python experiments/methods/bert_shapes.py exchange     next to the last release
+    python experiments/methods/bert_shapes.py exchange     next to an earlier commit
     python experiments/methods/bert_shapes.py bert         behind 20 Mbit/s, at the pace of a GPU
 
 Two workers exchange made-up changes in virtual time. Their processor time is real, and so are the
