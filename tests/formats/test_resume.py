@@ -19,7 +19,7 @@ from decent.files import digests
 from decent.launcher.friends.invitation import InvitationCode
 from decent.observe.summary import read_summary
 from decent.runtime.shared.checkpoint_files import Checkpoints
-from decent.worker.gossip.edge import IN_FACTORS
+from decent.worker.codes.coder import IN_FACTORS
 from formats.conftest import Stored, relocate, replace_text
 
 pytestmark = pytest.mark.real

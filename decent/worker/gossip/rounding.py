@@ -122,11 +122,11 @@ class GridEncoding(Encoding, ABC):
         if payload.nbytes == size * dtype.itemsize:
             return payload.view(dtype)
         exponents = self.coded_in(payload, size).view(np.int8)
+        numbers = _unpack(payload[CHECK_BYTES + exponents.size :], size)
+        if numbers is None:
+            return None
         with np.errstate(over="ignore", invalid="ignore"):
             grid = Grid(self._z(peer, span, agreed), _steps(exponents, size))
-            numbers = _unpack(payload[CHECK_BYTES + exponents.size :], size)
-            if numbers is None:
-                return None
             values = grid.values_of(numbers).astype(dtype)
         if m.checksum(values) != int.from_bytes(payload[:CHECK_BYTES].tobytes(), "little"):
             self._on_other_z(peer)
