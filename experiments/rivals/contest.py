@@ -14,7 +14,7 @@ SLOW_MBPS, SLOW_RATE = 4.5, 0.5
 
 
 class Trial(NamedTuple):
-    """What some settings have reached in the search, on one uplink."""
+    """One trial of the search: its settings, and their result on one uplink."""
 
     settings: Settings
     loss: float

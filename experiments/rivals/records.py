@@ -17,7 +17,7 @@ Settings = dict[str, Any]
 
 
 class Run(Struct, frozen=True):
-    """What is to be measured."""
+    """One training to measure: a contender with its settings, seed, steps and uplink."""
 
     contender: str
     settings: Settings

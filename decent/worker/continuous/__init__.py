@@ -1,11 +1,11 @@
-"""Continuous means: workers send their largest differences to a common model all the time.
+"""Continuous means: workers send their differences to a common model all the time.
 
 Begin with `means`, which has the equations of the common model a and the parameters x.
 
 Frequent rounds matter more than a precise code. So a worker sends one bit for every value
-(`codes/dense.py`) unless its link is too slow for that, and then only the largest values
-(`codes/sparse.py`). A communicator times both codes at its start, and adds threads as long as they
-help (`calibration.py`).
+(`codes/dense.py`). If its link is too slow for that, it sends low-rank factors (`codes/factors.py`)
+or only the largest values (`codes/sparse.py`). A communicator times the codes at its start, and
+adds threads as long as they help (`calibration.py`).
 
 A script that trains on all cores comes first. Its communicator gets a fifth of a core. With a large
 model it takes less, down to 4 % of the training's threads, as long as each value is still sent

@@ -19,7 +19,7 @@ STEADY = 16
 
 
 class Kind(Enum):
-    """Whether a variable is a sum over samples."""
+    """The verdict on whether a variable is a sum over samples."""
 
     UNKNOWN = auto()
     """not decided yet, so the variable is watched further"""
