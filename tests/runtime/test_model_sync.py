@@ -18,7 +18,7 @@ from decent.model.vector import to_vector
 from decent.runtime.shared.earlier_values import MIXED
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training_process import model_sync
-from decent.runtime.training_process.model_sync import ModelSync
+from decent.runtime.training_process.model_sync import SHORT_S, ModelSync
 from runtime.scripts import mix_sparsely, net
 
 VALUES = 26
@@ -138,7 +138,6 @@ def test_sparse_changes_need_no_copy_of_the_model() -> None:
             mix_sparsely(shared, position, 1.0)
             expected[position] += 1.0
         shared.wanted[:] = shared.steps + 1
-        sync._next_s = 0.0
         sync.step()
         shared.count_step(0.0)
     np.testing.assert_array_equal(to_vector(model), expected)
@@ -183,6 +182,7 @@ def test_synchronising_takes_a_small_share_of_the_time(
 ) -> None:
     """If it takes 0.1 s and each of 200 steps 0.5 s, the steps that go without keep it at 2 %."""
     clock = {"s": 0.0, "work": 0.0}
+    monkeypatch.setattr(model_sync, "SHORT_S", SHORT_S)
     monkeypatch.setattr(model_sync.time, "perf_counter", lambda: clock["s"])
     monkeypatch.setattr(model_sync.time, "thread_time", lambda: clock["work"])
     shared = SharedState(1, VALUES, "float32")

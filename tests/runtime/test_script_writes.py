@@ -65,7 +65,6 @@ class Training:
             optimizer.step()
         act(self.model)
         self.shared.wanted[:] = self.shared.steps + 1
-        self.sync._next_s = 0.0  # however long the last one took
         self.sync.step()
         self.hooks.count_step()
         self.shared.count_step(0.0)
