@@ -16,7 +16,6 @@ class SlowSession:
     """A clock, and a session whose updates flow until `flows_s` and are complete at `met_s`."""
 
     limits = Limits()
-    has_much_unsent = True
     keeps_common_model = True
 
     def __init__(self, flows_s: float, met_s: float) -> None:
@@ -54,6 +53,7 @@ def test_a_test_waits_while_updates_flow_but_no_longer_than_training_took(
     if after_pass:
         points.sync_with_peers(saves=False, is_likely=False)
         assert session.now_s < 63
+        assert not points.has_common_model  # which would lack the updates under way
     points.sync_with_peers(saves=False, is_likely=True)
     assert points.has_common_model
     assert session.now_s == pytest.approx(ends_s, abs=2.1)

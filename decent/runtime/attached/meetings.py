@@ -178,9 +178,8 @@ class ModelSyncPoints:
             self._values.renew()
         self.flush()
         excused_s = self._wait_for_peer_updates(is_used=saves or is_likely)
-        is_cut_short = self._common.met_step != self._run_step() and self._common.has_much_unsent
-        if is_cut_short and not (saves or is_likely):
-            self._has_waited = False  # a test or a save may follow, and gets a mean
+        if self._common.met_step != self._run_step() and not (saves or is_likely):
+            self._has_waited = False  # a test or a save may follow, and waits for the rest
             self._spent_s += time.perf_counter() - start_s - excused_s
             return
         if self._needs_mean and (saves or self._overtime_s):

@@ -27,7 +27,6 @@ from decent.runtime.training_process.model_sync import (
 from decent.runtime.training_process.session.alone import Vector
 from decent.runtime.world import World
 from decent.schedule import Continuous
-from decent.worker.continuous.sender import NOTABLY_UNSENT
 from decent.worker.wire import messages as m
 
 POLL_S = 0.005
@@ -70,11 +69,6 @@ class CommonModelAccess:
         self._model_sync.pause()
         self._communicator.send(commands.LendBase())
         self._communicator.send(commands.Meet())
-
-    @property
-    def has_much_unsent(self) -> bool:
-        """True if this worker or a peer has many changes that it has not sent yet."""
-        return self.met_step < 0 or self._shared.counters()["unsent_share"] > NOTABLY_UNSENT
 
     @property
     def exchanged_bytes(self) -> float:
