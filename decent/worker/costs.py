@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from decent.worker.slots import Array
+
+Sum = TypeVar("Sum", float, Array)
 
 
 class Costs(NamedTuple):
@@ -39,9 +43,9 @@ class Costs(NamedTuple):
 class RunLoop(Protocol):
     """Runs a loop of `kernels` over so many `groups`, and adds up what its parts return."""
 
-    def __call__(self, loop: Callable[..., float], groups: int, *arguments: Any) -> float: ...
+    def __call__(self, loop: Callable[..., Sum], groups: int, *arguments: Any) -> Sum: ...
 
 
-def run_here(loop: Callable[..., float], groups: int, *arguments: Any) -> float:
+def run_here(loop: Callable[..., Sum], groups: int, *arguments: Any) -> Sum:
     """Run a loop of `kernels` in the calling thread."""
     return loop(0, groups, *arguments)

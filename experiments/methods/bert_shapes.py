@@ -117,7 +117,7 @@ def next_to_release() -> Iterator[Row]:
 
 
 def at_the_pace_of_a_gpu() -> Iterator[Row]:
-    costs = with_factors(measure_costs(VALUES, threads=1))
+    costs = with_factors(measure_costs(VALUES, threads=1), threads=1)
     click.echo(costs)
     for method in "gossip", "all":
         workers = pair_of(method, Limits(CHUNK, costs=costs), STEP_S, shapes=SHAPES, bps=BPS)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import zlib
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from itertools import count
 from typing import Any
@@ -18,6 +18,7 @@ from decent.dynamics import Acid
 from decent.errors import ProtocolError
 from decent.observe.audit.balance import audit
 from decent.observe.terminal.account import account_for
+from decent.runtime.communicator.threads import LoopThreads
 from decent.schedule import stream
 from decent.simulation.cluster import Pace
 from decent.testing import Cluster, Network, kill, rejoin, resume, step_faults
@@ -217,6 +218,22 @@ def test_sums_samples_and_parts_agree(shapes: list[tuple[int, ...]], data: st.Da
     np.testing.assert_allclose(floats, 2 * values - others, atol=2)
     other.scaled(0.3).add_to(integers, -1)
     assert np.array_equal(integers, values)
+
+
+@pytest.mark.parametrize("threads", [2, 3])
+@pytest.mark.parametrize("shape", [(1, 300), (33, 200), (203, 77)])
+def test_threads_find_and_add_the_same_factors(threads: int, shape: tuple[int, int]) -> None:
+    blocks = [Block(0, *shape)]
+    values = change(*shape).ravel()
+    integers = np.zeros(values.size, np.int32)
+    with closing(LoopThreads(threads)) as run:
+        alone = factors.Encoder(blocks).encode(values, 0.5, RESOLUTION)
+        together = factors.Encoder(blocks, run).encode(values, 0.5, RESOLUTION)
+        assert alone is not None
+        assert together is not None
+        together[1].add_to(integers, run=run)
+    assert together[2] == pytest.approx(alone[2], rel=1e-2)
+    assert np.array_equal(integers, together[1].part(0, values.size, 1))
 
 
 def test_an_encoder_finds_a_change_that_its_earlier_directions_hide() -> None:

@@ -6,6 +6,7 @@ import gc
 import math
 import sys
 import time
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 
@@ -23,7 +24,7 @@ from decent.worker.codes import dense, factors, sparse
 from decent.worker.codes.common import PIECE, WIDER
 from decent.worker.codes.tensors import Block, Tensors
 from decent.worker.continuous.budget import FILL
-from decent.worker.costs import Costs, run_here
+from decent.worker.costs import Costs
 
 SAMPLE = WIDER * PIECE
 """the most values on which costs are measured"""
@@ -47,7 +48,7 @@ def calibrate(spec: CommunicatorSpec) -> CommunicatorSpec:
     threads = _useful_threads(spec.values, spec.threads)
     costs = measure_costs(spec.values, threads)
     if Tensors(spec.settings.shapes).are_mostly_wide:
-        costs = with_factors(costs)
+        costs = with_factors(costs, threads)
     settings = replace(spec.settings, limits=replace(limits, costs=costs))
     return replace(spec, settings=settings, threads=threads)
 
@@ -87,37 +88,42 @@ def measure_costs(values: int, threads: int, sample: int = SAMPLE) -> Costs:
     )
 
 
-def with_factors(costs: Costs) -> Costs:
+def with_factors(costs: Costs, threads: int) -> Costs:
     """Return `costs` with those of an exchange in factors."""
-    few_s, many_s = map(_factors_s, (FEW_BITS, MANY_BITS))
+    with closing(LoopThreads(threads)) as run:
+        few_s, many_s = (_factors_s(bits, run) for bits in (FEW_BITS, MANY_BITS))
     bit_s = max(few_s, (many_s - few_s) / (MANY_BITS - FEW_BITS))
     memory_s = costs.receive_s  # of which the matrix that is timed in the cache shows nothing
     return costs._replace(factors_s=few_s + memory_s, factor_bit_s=bit_s)
 
 
-def _factors_s(bits: float) -> float:
+def _factors_s(bits: float, run: LoopThreads) -> float:
     """Return the time for each value to encode a matrix, and to add both halves to z and to x."""
-    clock = time.perf_counter if WINDOWS else time.thread_time
+    clock = _clock_for(run.count)
     own = stream(0, "steps").random(MATRIX.size, np.float32) - np.float32(0.5)
     common = np.zeros(MATRIX.size, np.int32)
-    encoder = factors.Encoder([MATRIX])
+    encoder = factors.Encoder([MATRIX], run)
     times_s = []
     for _ in range(1 + ROUNDS):
         start_s = clock()
-        encoded = encoder.encode(dense.Changes.between(own, common, 0, run_here).values, bits, 1e-6)
+        encoded = encoder.encode(dense.Changes.between(own, common, 0, run).values, bits, 1e-6)
         assert encoded is not None
         payload, ours, _ = encoded
-        factors.add(common, own, (ours, 1, 0), (factors.decode(payload, [MATRIX]), 1, 0))
+        factors.add(common, own, (ours, 1, 0), (factors.decode(payload, [MATRIX]), 1, 0), run)
         times_s.append(clock() - start_s)
     return min(times_s) / MATRIX.size
+
+
+def _clock_for(threads: int) -> Callable[[], float]:
+    # A thread's own time leaves out other work of the machine, but is too coarse on Windows.
+    return time.thread_time if threads == 1 and not WINDOWS else time.perf_counter
 
 
 def _seconds_per_value(
     values: int, bits: float, threads: int, sample: int = SAMPLE
 ) -> tuple[float, float]:
     """Return the time of sending and of receiving, in the fastest of some rounds."""
-    # A thread's own time leaves out other work of the machine, but is too coarse on Windows.
-    clock = time.thread_time if threads == 1 and not WINDOWS else time.perf_counter
+    clock = _clock_for(threads)
     pieces = math.ceil(Limits.least_pieces * min(1, sample / values))
     values = min(values, sample)
     noise = 1e-4 * stream(0, "steps").standard_normal(values + 2 * (WARM_UP + ROUNDS), np.float32)

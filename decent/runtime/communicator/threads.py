@@ -1,4 +1,4 @@
-"""Divide the loops of the dense code among threads."""
+"""Divide the compiled loops of the codes among threads."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from collections.abc import Callable
 from functools import partial
 from queue import SimpleQueue
 from typing import Any
+
+from decent.worker.costs import Sum
 
 ROW = 32
 """So many groups share their words (see `codes.dense`), and belong to one thread."""
@@ -21,12 +23,12 @@ class LoopThreads:
 
     def __init__(self, count: int) -> None:
         self.count = count
-        self._tasks: SimpleQueue[Callable[[], float] | None] = SimpleQueue()
-        self._results: SimpleQueue[float | Exception] = SimpleQueue()
+        self._tasks: SimpleQueue[Callable[[], Any] | None] = SimpleQueue()
+        self._results: SimpleQueue[Any] = SimpleQueue()
         for _ in range(count - 1):
             threading.Thread(target=self._serve, daemon=True).start()
 
-    def __call__(self, loop: Callable[..., float], groups: int, *arguments: Any) -> float:
+    def __call__(self, loop: Callable[..., Sum], groups: int, *arguments: Any) -> Sum:
         if self.count == 1:
             return loop(0, groups, *arguments)
         each = ROW * -(-groups // (ROW * self.count))

@@ -89,7 +89,7 @@ class CommunicatorSpec:
     adopts: bool | None = False  # begins with a neighbour's parameters; None: `Begin` will tell
     here: tuple[int, ...] = ()  # workers of this machine; empty: all are
     returns: bool = False  # is restarted if it dies, so its peers are not told
-    threads: int = 1  # that it may use for dense updates
+    threads: int = 1  # that it may use for the compiled loops of the codes
 
     @property
     def audited_chunks(self) -> tuple[int, ...] | None:

@@ -9,7 +9,7 @@ from decent.worker.codes import dense, factors, sparse
 from decent.worker.codes.common import CommonModel, Vector
 from decent.worker.codes.dense import Changes
 from decent.worker.codes.tensors import Tensors
-from decent.worker.costs import Costs
+from decent.worker.costs import Costs, run_here
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 
@@ -43,7 +43,7 @@ class Coder:
     def __init__(self, model: CommonModel, tensors: Tensors) -> None:
         self.has_factors = model.run is not None and tensors.are_mostly_wide
         self.blocks = [*map(tensors.blocks_in, model.spans)]
-        self._encoders = [*map(factors.Encoder, self.blocks)] if self.has_factors else []
+        self._encoders = [factors.Encoder(each, model.run or run_here) for each in self.blocks]
         self._model = model
 
     def in_factors(self, piece: int, changes: Changes, bits: float, unit: float) -> Coded | None:

@@ -111,10 +111,8 @@ class CommonModel:
 
     def add(self, piece: int, update: Vector, sign: int = 1) -> None:
         """Add an update to the model piece `piece`; with the `sign` −1, subtract it."""
-        if isinstance(update, DenseVector):
+        if not isinstance(update, SparseVector):
             update.add_to(self.make_room(piece, update.largest), sign, self.run or run_here)
-        elif isinstance(update, FactorVector):
-            update.add_to(self.make_room(piece, update.largest), sign)
         elif update.positions.size:
             sums = self.pieces[piece][update.positions] + sign * update.integers
             self._writable_piece(piece, sums)[update.positions] = sums
@@ -126,7 +124,7 @@ class CommonModel:
             own = self._before_change(piece, [(update, factor)])
             update.add_to(own, factor, self.run or run_here)
         elif isinstance(update, FactorVector):
-            update.add_to(self._before_change(piece), factor)
+            update.add_to(self._before_change(piece), factor, self.run or run_here)
         else:
             values = np.multiply(update.integers, factor, dtype=self._slots.array.dtype)
             self._slots.add_sparse(update.positions + span.start, values)
@@ -143,7 +141,8 @@ class CommonModel:
         if isinstance(update, FactorVector) and isinstance(own, FactorVector):
             common = self.make_room(piece, update.largest + own.scaled(multiple).largest)
             other = (own, multiple, factor) if multiple or factor else None
-            factors.add(common, self._before_change(piece), (update, 1.0, UNIT), other)
+            parameters = self._before_change(piece)
+            factors.add(common, parameters, (update, 1.0, UNIT), other, self.run or run_here)
         elif isinstance(update, DenseVector) and isinstance(own, DenseVector):
             if multiple:
                 self.add(piece, own.scaled(multiple))

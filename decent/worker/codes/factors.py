@@ -31,6 +31,7 @@ from decent.errors import ProtocolError
 from decent.worker.codecs import RAW_DEFLATE
 from decent.worker.codes.dense import MOST_ZEROS, loops
 from decent.worker.codes.tensors import Block
+from decent.worker.costs import RunLoop, run_here
 from decent.worker.slots import Array
 
 MOST_RANK = 256
@@ -97,12 +98,12 @@ class FactorVector:
         scale *= self.multiple
         return *arrays, np.float32(scale * multiple), np.float32(scale * factor)
 
-    def add_to(self, target: Array, factor: float = 1) -> None:
+    def add_to(self, target: Array, factor: float = 1, run: RunLoop = run_here) -> None:
         """Add `factor` times this vector to `target`. Integers must have room for the sum."""
         if target.dtype == np.float32:
-            add(NO_INTEGERS, target, (self, 0.0, factor))
+            add(NO_INTEGERS, target, (self, 0.0, factor), run=run)
         else:
-            add(target, NO_FLOATS, (self, factor, 0.0))
+            add(target, NO_FLOATS, (self, factor, 0.0), run=run)
 
     def part(self, start: int, stop: int, factor: float) -> Array:
         """Return the values from `start` to `stop`, times `factor`."""
@@ -133,7 +134,9 @@ Term = tuple[FactorVector, float, float]
 """a vector, its multiple that integers get, and its factor for floats"""
 
 
-def add(integers: Array, floats: Array, one: Term, other: Term | None = None) -> None:
+def add(
+    integers: Array, floats: Array, one: Term, other: Term | None = None, run: RunLoop = run_here
+) -> None:
     """Add one or two vectors to `integers` and to `floats`, in one pass. Either may be empty."""
     blocks = one[0].blocks
     size = blocks[-1].start + blocks[-1].size
@@ -143,7 +146,22 @@ def add(integers: Array, floats: Array, one: Term, other: Term | None = None) ->
         span = slice(block.start, block.start + block.size)
         first = one[0].product(number, *one[1:])
         second = other[0].product(number, *other[1:]) if other else _no_product(block)
-        kernels().add(0, block.rows, integers[span], floats[span], first, second)
+        run(_add_to_rows, block.rows, block.columns, integers[span], floats[span], first, second)
+
+
+def _add_to_rows(
+    first: int, end: int, columns: int, integers: Array, floats: Array, *products: object
+) -> float:
+    span = slice(first * columns, end * columns)
+    kernels().add(first, end, integers[span], floats[span], *products)
+    return 0.0
+
+
+def _iterate_on_rows(first: int, end: int, matrix: Array, basis: Array, left: Array) -> Array:
+    """Fill in the part of `left` for these rows, and return their term of the right factor."""
+    right: Array = kernels().zeros(*basis.shape)
+    kernels().iterate(first, end, matrix, basis, left, right)
+    return right
 
 
 def _no_product(block: Block) -> tuple[object, ...]:
@@ -153,8 +171,9 @@ def _no_product(block: Block) -> tuple[object, ...]:
 class Encoder:
     """Encodes one difference after the other, for a piece with these `blocks`."""
 
-    def __init__(self, blocks: Sequence[Block]) -> None:
+    def __init__(self, blocks: Sequence[Block], run: RunLoop = run_here) -> None:
         self.blocks = blocks
+        self._run = run
         self._bases = [np.zeros((0, each.columns), np.float32) for each in blocks]
         self._random = np.random.default_rng(0)
         self._value_bits = sum(VALUE_BITS) / 2  # in the latest payload
@@ -199,11 +218,11 @@ class Encoder:
         count = 4 * math.ceil((rank + SPARE) / 4)
         basis = self._bases[number][: count - 1]  # the last is new, so no direction stays hidden
         for _ in range(1 if len(basis) else 2):
-            start, left, right = (kernels().zeros(count, each) for each in (columns, rows, columns))
+            start, left = (kernels().zeros(count, each) for each in (columns, rows))
             start[: len(basis)] = basis
             new = self._random.random((count - len(basis), columns), np.float32)
             start[len(basis) :] = (new - 0.5) / math.sqrt(columns)
-            kernels().iterate(0, rows, matrix, start, left, right)
+            right = self._run(_iterate_on_rows, rows, matrix, start, left)
             whiten, sizes = _principal(left)
             whiten /= sizes[:, None]
             right = whiten @ right
