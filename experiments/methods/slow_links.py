@@ -51,12 +51,19 @@ CORE = Costs(3.8e-9, 72e-9, 1.9e-9, 1e-9, 3.5e-9, 35e-9)
 BERT_VALUE_S, CELL_VALUE_S = 0.093 / 109e6, 1 / 7.09e6
 """the time of a step for each parameter"""
 AT_BERTS_PACE = Costs(*(each * CELL_VALUE_S / BERT_VALUE_S for each in CORE))
-OWN: dict[str, list[str]] = {
-    "gossip": [GOSSIP],
-    "all": [],
-    "gossip on a ring": [GOSSIP, "topology.name=ring"],
+RING = [GOSSIP, "topology.name=ring"]
+OWN: dict[str, tuple[list[str], dict[str, Any]]] = {
+    "gossip": ([GOSSIP], {}),
+    "all": ([], {}),
+    "all without factors": ([], {"shapes": ()}),
+    "gossip on a ring": (RING, {}),
+    "gossip on a ring, with A²CiD²": ([*RING, "dynamics=a2cid2"], {}),
+    "gossip on a ring, with a core four times as fast": (
+        RING,
+        {"costs": Costs(*(each / 4 for each in AT_BERTS_PACE))},
+    ),
 }
-"""the settings of decent's contenders"""
+"""the settings of decent's contenders, and their changes to the workers' limits"""
 RIVALS_CODE = [
     *(HERE / name for name in ("cells.py", "published.py", "rivals.py")),
     HERE.parent / "problems.py",
@@ -74,7 +81,8 @@ class SlowTrainings(Trainings):
         options = dict(choice)
         given = self.cell, self.cell.lr * options.pop("rate"), seed
         if contender in OWN:
-            return Result(*self.once(together, *given, OWN[contender], costs=AT_BERTS_PACE))
+            words, limits = OWN[contender]
+            return Result(*self.once(together, *given, words, **{"costs": AT_BERTS_PACE} | limits))
         if contender == "Streaming DiLoCo":
             ending = int(options.pop("last_mean"))
             return Result(*self.once(published.streaming_with_both_ends, *given, **options)[ending])
@@ -113,14 +121,14 @@ def of_published() -> Iterator[Row]:
 
 
 def with_eight_workers() -> Iterator[Row]:
-    for contender, rate in ("gossip", 1), ("all", 1), ("all", 0.5), ("gossip on a ring", 1):
-        searches = SEARCHES | {contender: {"rate": [rate]}}
+    for contender, rate in *((each, 1) for each in OWN), ("gossip on a ring", 0.5):
+        searches: Searches = {"alone": {"rate": [2]}, contender: {"rate": [rate]}}
         yield trainings_of(replace(CELL, workers=8), searches).row(contender, SEEDS[:1])
 
 
 def with_more_steps() -> Iterator[Row]:
-    searches: Searches = {"alone": {"rate": [2]}, "gossip": {"rate": [1]}, "all": {"rate": [1]}}
-    for workers in 4, 8:
+    for workers, gossip in (4, "gossip"), (8, "gossip on a ring"):
+        searches: Searches = {"alone": {"rate": [2]}, gossip: {"rate": [1]}, "all": {"rate": [1]}}
         trainings = trainings_of(replace(CELL, workers=workers, steps=4 * CELL.steps), searches)
         for contender in searches:
             yield {"workers": workers} | trainings.row(contender, SEEDS[:1])
