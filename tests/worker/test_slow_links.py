@@ -44,6 +44,29 @@ def test_dense_updates_fill_a_link_without_a_long_queue(piece_s: float, first_sh
     assert queued_s < 0.1 + piece_s / 2
 
 
+@pytest.mark.parametrize(("burst_s", "least"), [(0, 0.75), (0.3, 0.5), (1, 0.15)])
+@pytest.mark.parametrize("first_share", [0.1, 1, 3])
+def test_small_updates_and_bursts_do_not_upset_the_rate(
+    first_share: float, burst_s: float, least: float
+) -> None:
+    """The link carries one byte a second, and lets a burst pass at once after a pause."""
+    link = LinkRate(first_share)
+    receipts: deque[tuple[float, Receipt]] = deque()
+    now_s = free_s = 0.0
+    rates = []
+    for planned_s in [0.8, 0.8, 0.8, 0.02] * 100:
+        while receipts and receipts[0][0] <= now_s:
+            link.on_receipt(receipts.popleft()[1], 0.0, is_damped=True)
+        free_s = max(free_s, now_s - burst_s) + planned_s * link.rate
+        delay_s = max(0.0, free_s - now_s)
+        receipt = Receipt(Timing(now_s, planned_s, link.rate), delay_s)
+        receipts.append((now_s + delay_s + 0.05, receipt))
+        rates.append(link.rate)
+        now_s += planned_s
+    assert min(rates[100:]) > least
+    assert np.mean(rates[100:]) > 0.75
+
+
 def pair(bits: float, **limits: float) -> Cluster:
     """Return two workers whose link carries so many `bits` per parameter in the whole training."""
     bandwidth = bits * VALUES / 8 / (STEPS * STEP_S)

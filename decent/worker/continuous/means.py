@@ -316,7 +316,7 @@ class ContinuousMeans:
         queued_s = other.meter.on_message(status.sent_s, self.context.now_s)
         other.status_s = self.context.now_s - queued_s
         if status.receipt is not None:
-            is_damped = self.context.stats.dense_rounds > 0
+            is_damped = self.context.stats.dense_rounds + self.context.stats.factored_values > 0
             other.link.on_receipt(status.receipt, other.round_trip_s, is_damped)
             nbytes = status.receipt.timing.rate * status.receipt.timing.planned_s
             self._wait.on_transfer(status.src, nbytes, status.receipt.delay_s)

@@ -18,7 +18,7 @@ from statistics import median
 
 import numpy as np
 
-from decent.worker.codes import dense, sparse
+from decent.worker.codes import sparse
 from decent.worker.codes.common import LARGEST, UNIT
 from decent.worker.codes.dense import Changes, DenseVector
 from decent.worker.codes.sparse import SparseVector
@@ -474,12 +474,13 @@ class Sender:
             return None
         replica = self._replica
         rate = self._budget.bytes_per_second(round.seconds)
-        is_too_large = dense.payload_bytes(replica.slots.values, 1) > 2 * rate * round.seconds
+        link_bits = 8 * rate * round.seconds / replica.slots.values  # may have fallen in this round
         unit = UNIT / weight
         if round.factor_bits:
-            coded = replica.coder.in_factors(round.piece, changes, round.factor_bits, unit)
-        elif is_too_large and not self.is_hurrying:
-            return None  # the link has become much slower during this round
+            bits = min(round.factor_bits, link_bits)
+            coded = replica.coder.in_factors(round.piece, changes, bits, unit)
+        elif link_bits < 1 / 2 and not self.is_hurrying:
+            return None
         else:
             coded = replica.coder.in_signs(changes, round.bits, unit)
         if coded is None:

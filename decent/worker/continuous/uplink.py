@@ -8,7 +8,9 @@ traffic, as LEDBAT does (RFC 6817), and a message arrives before the next one le
 
 The sparse code has a bound on its bits, but dense rounds follow each other as fast as the rate
 allows. A rate that is too high then builds a long queue, which looks like jitter and widens the
-margin. So for them the rate is *damped*: after a queue it rises slowly at first.
+margin. So for them, and for factors, the rate is *damped*: after a queue it rises slowly at first.
+Their updates also differ much in size. The delay of a small one is mostly that of the one before
+it, so the rate follows each delay only on the time scale of the longest updates.
 """
 
 from __future__ import annotations
@@ -26,6 +28,8 @@ LAG_S = 0.05
 """time that a receipt takes in addition to the round trip"""
 FIRST_RISE, RISE_GROWTH = 0.05, 1.1
 """the largest relative rise of a damped rate after a queue, and its factor for each receipt"""
+DRAINING_UPDATES = 2
+"""A damped rate removes a queue in the time of so many of the longest updates."""
 
 
 @dataclass
@@ -67,6 +71,7 @@ class LinkRate:
     _sent_s: float = -math.inf  # of that update
     _jitter_s: float = 0.0
     _most_rise: float = math.inf
+    _longest_s: float = 0.0  # that was planned for a recent update
 
     def on_receipt(self, receipt: m.Receipt, round_trip_s: float, is_damped: bool = False) -> None:
         """Adjust the sending rate to the delay that the peer reports. Ignore old reports."""
@@ -83,5 +88,8 @@ class LinkRate:
         self.excess_s = excess_s
         # Small updates show the effect of a rate only after a while, which has to damp the change.
         lag_s = round_trip_s + LAG_S
+        if is_damped:
+            self._longest_s = max(timing.planned_s, self._longest_s / RISE_GROWTH)
+            lag_s += DRAINING_UPDATES * self._longest_s
         rate = timing.rate * (timing.planned_s + margin_s + lag_s) / (receipt.delay_s + lag_s)
         self.rate = min(rate, timing.rate * (1 + self._most_rise))
