@@ -31,6 +31,8 @@ class SlowSession:
         self.exchanged_bytes = int(min(self.now_s, self._flows_s))
         self.met_step = int(self.now_s >= self._met_s)
 
+    def keep_current(self, values: object) -> None: ...
+
     def flush(self, within_s: float) -> None: ...
 
     def take_common_model(self) -> float:
@@ -39,7 +41,8 @@ class SlowSession:
 
 @pytest.mark.parametrize("after_pass", [False, True])
 @pytest.mark.parametrize(
-    ("flows_s", "met_s", "ends_s"), [(80, 80, 80), (70, math.inf, 75), (math.inf, math.inf, 127)]
+    ("flows_s", "met_s", "ends_s"),
+    [(80, 80, 80), (70, 80, 80), (70, math.inf, 87), (math.inf, math.inf, 139)],
 )
 def test_a_test_waits_while_updates_flow_but_no_longer_than_training_took(
     flows_s: float, met_s: float, ends_s: float, after_pass: bool, monkeypatch: pytest.MonkeyPatch

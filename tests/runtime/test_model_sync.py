@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
+from decent.model.changes import Snapshot
 from decent.model.inventory import inspect_model
 from decent.model.vector import to_vector
 from decent.runtime.shared.earlier_values import MIXED
@@ -126,6 +127,19 @@ def test_no_change_is_lost(
     ]
     there = to_vector(model).astype(np.float64)
     np.testing.assert_array_equal(there, torch.cat(rounded).numpy())
+
+
+@pytest.mark.parametrize("has_script_written", [False, True])
+def test_a_checkpoint_does_not_pass_for_a_change_by_the_script(has_script_written: bool) -> None:
+    """Otherwise a save that follows would keep the worker's own model."""
+    model, shared = net(), SharedState(1, VALUES, "float32")
+    sync = ModelSync(inspect_model(model), shared)
+    values = sync.last_step_values = Snapshot([*model.parameters()])
+    if has_script_written:
+        train(model)
+    mix(shared, 0)
+    sync.sync()
+    assert values.has_changed() == has_script_written
 
 
 def test_sparse_changes_need_no_copy_of_the_model() -> None:

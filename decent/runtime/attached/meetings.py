@@ -135,6 +135,7 @@ class ModelSyncPoints:
         self._is_flushed = False
         self._has_waited = False
         self._values = Snapshot.of_few(self._learnable)
+        self._common.keep_current(self._values)
         self._checksums = Snapshot(self._learnable, checksum) if step % CHECK_EVERY == 2 else None
 
     @property
@@ -153,7 +154,6 @@ class ModelSyncPoints:
             self._is_flushed = True
             self._checksums = None
             self._common.flush(self._flush_timeout_s)
-            self._values = Snapshot.of_few(self._learnable)
 
     def sync_with_peers(self, saves: bool, is_likely: bool) -> None:
         """Wait for the peers' changes and load the common model, if the time budget allows it.
@@ -210,8 +210,10 @@ class ModelSyncPoints:
         patience_s = self._flush_timeout_s + ANSWER_S
         if is_used and self._common.limits.sites:  # a site may need longer to come to its save
             patience_s += STALLED_S
-        # Survivors agree on the updates of a dying peer only once they have noticed its silence.
-        noticing_s = self._common.limits.silent_s if overtime_s else 0.0
+        quiet_s = 0.0
+        if overtime_s:  # a dying peer has to be noticed, and one update may take long
+            limits = self._common.limits
+            quiet_s = min(limits.dead_s, limits.silent_s + overtime_s)
         exchanged = self._common.exchanged_bytes
         with Reminder(here().me, here().report) as reminder:
             while not self._has_waited and abs(self._common.met_step) != self._run_step():
@@ -221,7 +223,7 @@ class ModelSyncPoints:
                 if self._common.exchanged_bytes != exchanged:
                     exchanged = self._common.exchanged_bytes
                     flowed_s = min(now_s, reached_s + overtime_s)
-                if now_s > max(reached_s, flowed_s) + patience_s + noticing_s:
+                if now_s > max(reached_s, flowed_s) + patience_s + quiet_s:
                     break
                 time.sleep(POLL_S)
         self._has_waited = True

@@ -202,6 +202,8 @@ class ModelSync:
         self._lr_factor = 1.0
         """that of the shared state at the last synchronisation"""
         self.kept_weights = KeptWeights([])
+        self.last_step_values: Snapshot | None = None
+        """what a caller compares the model with. A `sync` alone does not make it differ"""
         self._writes: Snapshot | None = None
         self._written = np.zeros(len(shared.copied), bool)
         """the chunks to which the script has written since they were copied to the vector"""
@@ -311,8 +313,12 @@ class ModelSync:
             with self._lock(slice(0, 0)):
                 self.copy_to_model()
         elif not self.is_paused:
+            values = self.last_step_values
+            was_unchanged = values is not None and not values.has_changed()
             with self.changing_model():
                 self._sync()
+            if values is not None and was_unchanged:
+                values.renew()
 
     def hand_over_step(self) -> float:
         """Synchronise completely, in place of `step`. Return the time of copies from a device."""

@@ -15,6 +15,7 @@ from decent.dynamics import system_on
 from decent.dynamics.outer import ANCHOR
 from decent.errors import ConfigError
 from decent.files.worker_log import say
+from decent.model.changes import Snapshot
 from decent.runtime.shared import answers, commands
 from decent.runtime.shared.communicator_process import CommunicatorProcess, CommunicatorSpec
 from decent.runtime.shared.locks import TrainingLock
@@ -57,6 +58,10 @@ class CommonModelAccess:
         """whether the workers have a common model at all times. If not, `meet` computes one"""
 
     # meetings
+
+    def keep_current(self, values: Snapshot) -> None:
+        """Renew `values` whenever the peers' changes alone change the model, as at a checkpoint."""
+        self._model_sync.last_step_values = values
 
     def flush(self, within_s: float) -> None:
         """Start sending the peers all changes that are still unsent (see `Sender.flush`)."""
