@@ -121,8 +121,8 @@ def of_published() -> Iterator[Row]:
 
 
 def with_eight_workers() -> Iterator[Row]:
-    for contender, rate in *((each, 1) for each in OWN), ("gossip on a ring", 0.5):
-        searches: Searches = {"alone": {"rate": [2]}, contender: {"rate": [rate]}}
+    for contender in OWN:
+        searches: Searches = {"alone": {"rate": [2]}, contender: {"rate": [1]}}
         yield trainings_of(replace(CELL, workers=8), searches).row(contender, SEEDS[:1])
 
 
