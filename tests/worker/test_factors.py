@@ -300,8 +300,9 @@ def share_in_factors(c: Cluster) -> float:
         (30, {"limits": replace(LIMITS, bandwidth=0.05 * VALUES / 8), "near": True}, True),
         (0.05, {"limits": replace(LIMITS, costs=Costs(factors_s=20 / VALUES))}, False),
         (0.1, {"schedule": lambda view: ((k, 1 - view.worker) for k in count(1, 30))}, False),
+        (0.1, {"dynamics": Acid()}, False),
     ],
-    ids=["slow", "less slow", "one bit", "fast", "limited", "slow processor", "rare contacts"],
+    ids=["slow", "less slow", "one bit", "fast", "limited", "slow processor", "rare", "momentum"],
 )
 def test_the_code_follows_link_processor_and_schedule(
     bits: float, options: dict[str, Any], has_factors: bool
@@ -330,10 +331,9 @@ def test_every_step_counts_once_whatever_the_network_does(data: st.DataObject, n
     assert all(np.array_equal(each.result, c.merges[0].result) for each in c.merges.values())
 
 
-@pytest.mark.parametrize("options", [{}, {"dynamics": Acid()}])
-def test_the_audit_accepts_factors(options: dict[str, Any]) -> None:
+def test_the_audit_accepts_factors() -> None:
     ledgers: dict[int, Any] = {}
-    c = workers(3, 20, 0.15, ledgers=ledgers, **options).run(600)
+    c = workers(3, 20, 0.15, ledgers=ledgers).run(600)
     for worker in c.workers.values():
         worker.close(c.now_s)
     assert share_in_factors(c) > 0.8

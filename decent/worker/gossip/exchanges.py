@@ -354,6 +354,8 @@ class EdgeGossip:
         context = self.context
         if not edge.model.has_factors or context.has_free_link_to(edge.peer.id):
             return 0.0
+        if len(self.slots.array) > 1:  # momentum diverges if exchanges mix only a few directions
+            return 0.0
         degree = max(1, len(self.peers.neighbours))
         round_trip_s = edge.peer.least_round_trip_s
         return choice.bits_on_edge(context, edge.link, self.slots.values, degree, round_trip_s)
