@@ -80,6 +80,16 @@ class Plan:
     """the dotted keys that the user has set, and not an included configuration"""
     is_real: bool = True
 
+    @property
+    def has_processes(self) -> bool:
+        """Whether the workers are processes. Those of a script are, also in a simulation."""
+        return self.is_real or self.config.script.is_set
+
+    @property
+    def engine(self) -> Engine:
+        """The function that trains the workers."""
+        return launcher.launch if self.has_processes else simulation.simulate
+
     def unused_notices(self, outcome: Outcome | None = None) -> list[str]:
         """Return the notice of the user's settings that have no effect, if there are any."""
         config = self.config
@@ -103,7 +113,10 @@ class Plan:
         if self.config.can_grow and self.config.runtime.min_workers == 1:
             workers = "any number of workers"
         how = describe_method(method)
-        return f"{self.name} · {workers} (graph: {method['graph']}) · {how}"
+        name = self.name
+        if self.has_processes and not self.is_real:
+            name += ", simulated"
+        return f"{name} · {workers} (graph: {method['graph']}) · {how}"
 
 
 @dataclass(frozen=True)
@@ -184,11 +197,12 @@ def run(
     if workers is not None:
         words.append(f"workers={workers}")
     real = not simulate
-    engine: Engine = launcher.launch if real else simulation.simulate
     if resume is None:
-        plan = make_plan(config, words, arguments=arguments, out=out, real=real, scripts=real)
+        plan = make_plan(config, words, arguments=arguments, out=out, real=real)
+        engine = plan.engine
     elif config is None and out is None and not arguments:
         plan = plan_to_resume(Path(resume), settings if real else words)
+        engine = launcher.launch if real else simulation.simulate
         engine = partial(engine, resume=_prepare_resuming(plan, words, real, workers))
     else:
         raise ConfigError(
@@ -265,8 +279,8 @@ def make_plan(
 ) -> Plan:
     """Load and check a run's configuration or script, and return its plan. Nothing is written.
 
-    `source` and `arguments` are as in `run`, `settings` are KEY=VALUE. `real` is true if real
-    processes train, and `scripts` if they may run a script.
+    `source` and `arguments` are as in `run`, `settings` are KEY=VALUE. `real` is false for a
+    simulation, and `scripts` says whether the command can run a script.
 
     Raises InputError if the run is not possible.
     """
@@ -291,7 +305,8 @@ def make_plan(
     has_size = "workers" in keys_of_user or any(re.match(r"\s*workers\s*=", k) for k in settings)
     if not has_size and "topology.name" in keys_of_user and config.topology.name not in FAMILIES:
         config = msgspec.structs.replace(config, workers=None)  # the graph's file has it
-    if config.simulation.churn and not real:
+    has_processes = real or config.script.is_set
+    if config.simulation.churn and not has_processes:
         workers = read_churn(Path(config.simulation.churn)).workers
         if "workers" in keys_of_user and config.workers != workers:
             message = f"workers = {config.workers}, but the trace has up to {workers} machines"
@@ -301,7 +316,7 @@ def make_plan(
         )
     if isinstance(source, tuple):
         source = source[-1]
-    if real:
+    if has_processes:
         launcher.check_not_simulated(config)
         deadline.check_not_past(config.work.until)
     if config.script.is_set and not scripts:
@@ -427,11 +442,13 @@ def open_run_folder(plan: Plan) -> Iterator[tuple[OutputFolder, OnStatus]]:
     else:
         folders = new_folder(plan.out, plan.name)
     with folders as folder:
-        if plan.is_real:
+        if plan.has_processes:
             check_run_folder(folder.path)
             copies.restore_logs(folder.path)
         if not plan.resumes:
             configs.write_config(plan.config, folder.path)
+        if plan.has_processes and not plan.is_real:
+            RunFolder(folder.path).simulated.touch()
         file = RunFolder(folder.path).status
         due_s = 0.0
 

@@ -25,11 +25,11 @@ from decent import schedule as schedule_
 from decent.dynamics import Acid, Diloco, Dynamics, Gossip, State, System
 from decent.errors import ConfigError, MissingExtra
 from decent.extras import install_hint
+from decent.runtime.shared.network_model import Network
 from decent.schedule import Agenda, Continuous, Schedule, View, stream
 from decent.schedule import get as get_schedule
 from decent.simulation.cluster import Cluster, Fault, Learner
 from decent.simulation.cluster import Pace as Pace
-from decent.simulation.network import Network
 from decent.topology import Topology
 from decent.worker import (
     Codec,

@@ -21,8 +21,8 @@ from decent.learning.scaled_rates import ScaledRates, joint_lr_scaling_power
 from decent.learning.shared_moments import SharedMoments
 from decent.learning.site_norms import SiteNorms, needs_site_norms
 from decent.learning.site_statistics import SiteStatistics
+from decent.runtime.shared.network_model import Network
 from decent.simulation.cluster import Cluster, Fault, Pace
-from decent.simulation.network import Network
 from decent.topology import Link
 from decent.transport import configured
 from decent.worker import Packet, Worker

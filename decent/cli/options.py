@@ -320,7 +320,7 @@ run = option_group(
 )
 """The options that `launch` and `simulate` share."""
 MODULE = "-m", "--module"
-processes = option_group(
+program = option_group(
     click.argument(
         "targets", nargs=-1, metavar="[NAME] [CONFIG.toml] [SCRIPT.py|COMMAND [ARGS]...]"
     ),
@@ -330,12 +330,16 @@ processes = option_group(
         metavar="MODULE",
         help="Run a Python module as the script. Words after it are its arguments.",
     ),
-    click.option(
-        "--private",
-        is_flag=True,
-        help="Each worker is a site with data of its own, which stay there. All get one model.  "
-        '[work.data = "private"]',
-    ),
+)
+private = click.option(
+    "--private",
+    is_flag=True,
+    help="Each worker is a site with data of its own, which stay there. All get one model.  "
+    '[work.data = "private"]',
+)
+processes = option_group(
+    program,
+    private,
     run,
     click.option(
         "-t", "--tee", is_flag=True, help="Show the output of all workers, not only of the first."

@@ -37,7 +37,7 @@ from decent.observe.method import has_plain_view, is_default, planned_method
 from decent.observe.metrics import serve_metrics
 from decent.observe.result_tables import render_results
 from decent.observe.terminal.output import WorkerOutput
-from decent.observe.terminal.script_files import describe_script_files
+from decent.observe.terminal.script_files import describe_script_files, describe_simulated_files
 from decent.system import shell
 
 CommandFor = Callable[[Path], Sequence[str]]
@@ -196,7 +196,7 @@ def _write_report_if_long(result: Result) -> str:
 
 
 def _title_of_real_run(plan: Plan, method: MethodNames) -> str:
-    if not is_default(method):
+    if not (is_default(method) and plan.is_real):
         return plan.title_with(method)
     workers = format_count(plan.topology.n, "worker")
     if 0 < (plan.config.runtime.min_workers or 0) < plan.topology.n:
@@ -296,7 +296,7 @@ def print_summary(
                 print_result(answers, as_json)
     click.echo(err=as_json)
     with DisplayGuard(make_console(stderr=True), "the script's files"):
-        if files := describe_script_files(folder):
+        if files := describe_script_files(folder) or describe_simulated_files(folder):
             click.echo(files, err=as_json)
     if summary["merge"] != "apart":
         merged = RunFolder(folder).merged

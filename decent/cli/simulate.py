@@ -1,4 +1,4 @@
-"""`decent simulate`: train in virtual time, with modelled links or instant exchanges."""
+"""`decent simulate`: train on this machine, with modelled links or instant exchanges."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ from typing import Any
 import click
 
 from decent.cli import options
+from decent.cli.launch import SCRIPT_ARGUMENTS, ScriptCommand, config_and_script
 from decent.cli.options import FILE, RunOptions
 from decent.model.importing import import_torch
 
 
-@click.command(short_help="Simulate a run on this machine.")
-@click.argument("targets", nargs=-1, metavar="[NAME] [CONFIG.toml]")
+@click.command(cls=ScriptCommand, short_help="Simulate a task or a script on this machine.")
+@options.program
+@options.private
 @options.run
 @click.option(
     "--checkpoint-every",
@@ -37,36 +39,51 @@ def simulate(
     ctx: click.Context,
     /,
     targets: tuple[str, ...],
+    module: str | None,
     checkpoint_every: float | None,
     resume: Path | None,
     events: Path | None,
     **given: Any,
 ) -> None:
-    """Simulate a run: one process trains all workers in virtual time. Latency, bandwidth and losses
-    of the links are modelled, or exchanges take no time.
+    """Simulate a run on this machine, with the latency, bandwidth and losses of its links.
+
+    A task trains in one process, in virtual time. A script trains in real time, with a process for
+    each worker, and its files stay in the run folder. Options go before the script. In its
+    arguments, {worker} stands for each worker's number.
 
     \b
       decent simulate digits --set topology.name=wan8 --set simulation.loss=0.01
       decent simulate ridge -n 1000
+      decent simulate -n 4 --set simulation.bandwidth_mbps=20 train.py
+      decent simulate -n 3 --private train.py --data lab{worker}
     """
+    from decent import execution
     from decent.cli import run
+    from decent.launcher import capacity
     from decent.observe.traces import check_run_folder
 
-    target = options.config_in_arguments(targets)
+    target, script = config_and_script(targets, module, ctx.meta[SCRIPT_ARGUMENTS])
     if events is not None:
         _replay_events(events, given["as_json"])
         return
-    if resume is not None and target is not None:
+    if resume is not None and (target is not None or script.is_set):
         raise click.UsageError(
             "--resume uses the configuration saved with the run: do not name another"
         )
     if resume is not None:
         check_run_folder(resume)
     own = RunOptions(**given)
-    plan = run.plan_to_resume(resume, own) if resume else run.make_plan(target, own, real=False)
+    if resume:
+        plan = run.plan_to_resume(resume, own)
+    else:
+        plan = run.make_plan(target, own, script, real=False, scripts=True)
     if (checkpoint_every or plan.resumes) and not plan.ideal:
         flag = "--resume" if plan.resumes else "--checkpoint-every"
         raise click.UsageError(f"{flag} works only with --method ideal")
+    if plan.config.script.is_set:
+        execution.check_insecure(plan.config, confirmed=False)
+        capacity.check_gpus(plan.config)
+        ctx.exit(run.execute_plan(plan, plan.engine, own))
     import_torch()
     from decent import simulation
 

@@ -286,7 +286,7 @@ class RuntimeTable(Strict, frozen=True):
 
 
 class SimulationTable(Strict, frozen=True):
-    """How long steps and messages take in a simulation."""
+    """How long steps and messages take in a simulation. A script has only the keys of links."""
 
     gradients: Literal["paced", "poisson"] = "paced"
     """When steps happen: at each worker's speed ("paced"), or at random times ("poisson")."""
@@ -623,9 +623,10 @@ class Config(Strict, frozen=True):
 
     def to_toml(self) -> str:
         """Return the complete configuration as TOML: enough to run it again."""
-        return toml.dumps(
-            compat.add_format_number(_script.without_unused_tables(msgspec.to_builtins(self)))
-        )
+        tables = _script.without_unused_tables(msgspec.to_builtins(self))
+        if self.script.is_set and self.simulation == SimulationTable():
+            del tables["simulation"]
+        return toml.dumps(compat.add_format_number(tables))
 
 
 Source = str | Path | tuple[str, str | Path] | Mapping[str, Any] | None

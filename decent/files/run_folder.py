@@ -74,6 +74,8 @@ class RunFolder:
         """the folder in which `--compare` has trained each worker of this machine alone"""
         self.baseline = path / "baseline"
         """exists in such a folder. Its scripts must leave the files of the real run as they are"""
+        self.simulated = path / "simulated"
+        """exists if a script is simulated. Each worker's `hidden` folder then keeps its files"""
         self.workers = path / "workers"
         """a folder for each worker, named by its number"""
         self.phases = path / "phases"

@@ -30,7 +30,7 @@ IN_WORKER = "DECENT_RUN"
 """the environment variable that tells the program of a worker which run folder it belongs to"""
 DRAWN_SEED = -1
 """the `seed` with which each run gets another (see `RunRecord.seed_for`)"""
-NOT_FOR_SCRIPTS = ("task", "optimizer", "batch_size", "method", "simulation")
+NOT_FOR_SCRIPTS = ("task", "optimizer", "batch_size", "method")
 """keys that describe decent's own training loop"""
 KINDS = ("file", "module", "command")
 SUFFIXES = (".py", notebook.SUFFIX)
@@ -55,7 +55,8 @@ class Script(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     command: str | None = None
     """A command of an installed Python package to run instead of a file, such as "trl"."""
     arguments: tuple[str, ...] = ()
-    """Arguments of the script, which it finds in `sys.argv`."""
+    """Arguments of the script, which it finds in `sys.argv`. Each worker has its number in the
+    place of {worker}."""
 
     def __post_init__(self) -> None:
         keys = [f"script.{kind}" for kind in KINDS if getattr(self, kind) is not None]
@@ -97,6 +98,10 @@ class Script(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
         if self.module is not None:
             return ["-m", self.module, *arguments]
         return [self.program, *arguments] if self.is_set else []
+
+    def arguments_of(self, worker: int) -> list[str]:
+        """Return the arguments that a worker's script gets."""
+        return [word.replace("{worker}", str(worker)) for word in self.arguments]
 
     def without_secrets(self) -> Script:
         """Return this script with a placeholder for each token or password in its arguments."""

@@ -569,7 +569,7 @@ class Supervisor:
 
     def keep_one_set_of_files(self) -> None:
         """Delete the script's files of further workers, unless the first one did not finish."""
-        if self._files.baseline.exists():  # its files stay hidden
+        if self._files.baseline.exists() or self._files.simulated.exists():  # files stay hidden
             return
         done = [each for each in self.processes if each.state == "done"]
         first = self.processes[0]

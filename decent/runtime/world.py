@@ -179,6 +179,16 @@ class World:
         """Whether this worker trains alone, only to be compared with a run (`--compare`)."""
         return self.folder is not None and RunFolder(self.folder).baseline.exists()
 
+    @cached_property
+    def is_simulated(self) -> bool:
+        """Whether this worker's script is simulated: it plays a machine behind modelled links."""
+        return self.folder is not None and RunFolder(self.folder).simulated.exists()
+
+    @property
+    def is_trial(self) -> bool:
+        """True for both of these. Such a worker keeps its files to itself, and uploads nothing."""
+        return self.is_baseline or self.is_simulated
+
     def trains_in_isolation(self, merge: Merge, schedule: Schedule) -> bool:
         """Return whether this worker trains without peers.
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from decent.runtime.shared.network_model import Network
 from decent.simulation.cluster import Cluster, Fault, Learner, Pace
-from decent.simulation.network import Network
 
 if TYPE_CHECKING:
     from decent.simulation.run import compare as compare

@@ -20,8 +20,8 @@ from numpy.typing import NDArray
 
 from decent.config import Config
 from decent.errors import DecentError
+from decent.runtime.shared.network_model import Network
 from decent.schedule import stream
-from decent.simulation.network import Network
 from decent.worker import CheckpointSpan, Packet, Tree, TreeAllReduce, Worker, consistent_cut
 from decent.worker.deferred import ParametersLocked
 from decent.worker.progress import CatchUpPolicy

@@ -41,11 +41,10 @@ from decent.model.vector import (
     load_vector,
     to_vector,
 )
+from decent.runtime.shared.network_model import Network
 from decent.simulation.churn import ChurnReplay
 from decent.simulation.cluster import ABSENT, Cluster, step_durations
-from decent.simulation.network import Network
 from decent.simulation.simulated_run import Costs, SimulatedRun, Watch
-from decent.topology import Link
 from decent.transport import configured
 from decent.worker import Driver, Ledger, Worker
 from decent.worker.wire.messages import Training
@@ -123,7 +122,7 @@ class NetworkRun(SimulatedRun):
         churn = read_churn(Path(config.simulation.churn)) if config.simulation.churn else None
         self.cluster = Cluster(
             [self._make_worker(me) for me in range(n)],
-            self._make_network(),
+            Network.of(config, self.topology),
             learner=self._train_step,
             paces=step_durations(config, n),
             weights=weights,
@@ -172,13 +171,6 @@ class NetworkRun(SimulatedRun):
         self.trainers[me].optimizer.state.clear()
         self.losses[me] = math.nan
         return self._make_worker(me, epoch)
-
-    def _make_network(self) -> Network:
-        """Build the simulated network, with default latency and bandwidth from `[simulation]`."""
-        table = self.config.simulation
-        bandwidth_bps = None if table.bandwidth_mbps is None else 1e6 * table.bandwidth_mbps
-        default = Link(table.latency_s, bandwidth_bps)
-        return Network(self.topology, default, self.config.seed, table.jitter, table.loss)
 
     def _open_journal(self, path: Path | None) -> Journal:
         """Open a journal, which is closed at the end. Without a `path` it writes nothing."""

@@ -114,7 +114,7 @@ def unused_keys(
     Without the run's `outcome`, these are the ones that are known before its start.
     """
     patterns = [
-        *(_unused_by_processes(config) if is_real else _unused_by_simulation(config, topology)),
+        *_unused_by_engine(config, topology, is_real),
         *_unused_by_method(config, topology, keys),
         *_unused_by_task(config),
         *_unused_with_other_keys(config),
@@ -131,8 +131,23 @@ def unused_keys(
     return unused
 
 
+def _unused_by_engine(config: Config, topology: Topology, is_real: bool) -> Iterator[str]:
+    if is_real:
+        yield "simulation.*"
+        yield from _unused_by_processes(config)
+    elif config.script.is_set:  # real processes behind modelled links
+        yield from {f"simulation.{key}" for key in config.simulation.__struct_fields__} - {
+            *LINK_KEYS
+        }
+        yield "runtime.shared_memory"
+        yield from _unused_by_processes(config)
+        yield from _unused_by_links(config, topology)
+    else:
+        yield from _unused_in_virtual_time(config)
+        yield from _unused_by_links(config, topology)
+
+
 def _unused_by_processes(config: Config) -> Iterator[str]:
-    yield "simulation.*"
     if config.runtime.record:
         yield "exchange.wait"
     if not round_names.is_round_based(config):
@@ -143,7 +158,7 @@ def _unused_by_processes(config: Config) -> Iterator[str]:
         yield from ("runtime.host", "runtime.port")
 
 
-def _unused_by_simulation(config: Config, topology: Topology) -> Iterator[str]:
+def _unused_in_virtual_time(config: Config) -> Iterator[str]:
     method = config.method.name
     used = ("threads", "device", *RUNTIME_OF_NETWORK) if method == "network" else ("threads",)
     yield from (f"runtime.{key}" for key in config.runtime.__struct_fields__ if key not in used)
@@ -154,10 +169,14 @@ def _unused_by_simulation(config: Config, topology: Topology) -> Iterator[str]:
         yield from LINK_KEYS
     if config.simulation.gradients == "poisson":
         yield "simulation.step_jitter"
+
+
+def _unused_by_links(config: Config, topology: Topology) -> Iterator[str]:
+    is_complete = len(topology.edges) == topology.n * (topology.n - 1) // 2
     if topology.links is None:
         if not config.simulation.latency_s:
             yield "simulation.jitter"
-    elif method == "network" or len(topology.edges) == topology.n * (topology.n - 1) // 2:
+    elif config.method.name == "network" or is_complete:
         yield "simulation.latency_s"  # no message goes between workers without a link
         if all(link.bandwidth_bps for link in topology.links):
             yield "simulation.bandwidth_mbps"

@@ -19,10 +19,10 @@ from virtual_workers import JITTER
 
 from decent import config as configs
 from decent.inputs.churn import Change, Churn, read_churn
+from decent.runtime.shared.network_model import Network
 from decent.schedule import stream
 from decent.simulation.churn import ChurnReplay
 from decent.simulation.cluster import Cluster, Pace
-from decent.simulation.network import Network
 from decent.topology import Link
 from decent.transport import configured
 from decent.worker import Driver, Packet, Worker

@@ -19,11 +19,11 @@ from worker.common import examples
 from decent.dynamics import Gossip
 from decent.model.inventory import inspect_model
 from decent.runtime.communicator.demand import MAX_AGE, ParameterCopyRequests
+from decent.runtime.shared.network_model import Network
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training_process.model_sync import ModelSync
 from decent.schedule import Never, Poisson, Schedule
 from decent.simulation.cluster import Cluster, Pace
-from decent.simulation.network import Network
 from decent.testing import SameMachine
 from decent.topology import Link, Topology, family
 from decent.worker import Driver, Limits, RunSettings, Worker

@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 
 from decent import dynamics, testing
 from decent.errors import ScheduleError
+from decent.runtime.shared.network_model import Network
 from decent.schedule import EVERYONE, Agenda, Contact, Neighbour, View, get, stream
 from decent.simulation.cluster import Cluster
-from decent.simulation.network import Network
 from decent.topology import Link, Topology, family
 from decent.worker import Limits, Worker, codecs
 from decent.worker.checkpoint import copy

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 import decent as library
 from decent.inputs.churn import Change, Churn, read_churn
-from decent.simulation.network import Network
+from decent.runtime.shared.network_model import Network
 from decent.worker import Packet
 from decent.worker.wire import messages as m
 

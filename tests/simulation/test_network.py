@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from decent.simulation.network import HEADER_BYTES
+from decent.runtime.shared.network_model import HEADER_BYTES
 from decent.testing import Network
 from decent.topology import Link, Topology, family
 from decent.worker import Packet

@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 
 from decent import config as configs
+from decent.runtime.shared.network_model import Network
 from decent.simulation.cluster import Cluster, Pace
-from decent.simulation.network import Network
 from decent.topology import Link
 from decent.transport import configured
 from decent.worker import Packet, Worker

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.dynamics import Gossip
+from decent.runtime.shared.network_model import HEADER_BYTES
 from decent.schedule import Never
-from decent.simulation.network import HEADER_BYTES
 from decent.testing import Cluster, Limits, Network, cluster
 from decent.topology import Link, family
 from decent.worker.flow import GAIN, MORE, SendWindow

@@ -9,7 +9,8 @@ from pathlib import Path
 
 from rich.filesize import decimal
 
-from decent.files.hidden import written_files
+from decent.files.hidden import files_below, written_files
+from decent.files.run_folder import RunFolder
 from decent.files.text_files import make_printable
 from decent.observe.formatting import format_count
 
@@ -44,6 +45,16 @@ def describe_script_files(run: Path) -> str:
     if rest := sum(len(groups[name]) for name in names[SHOWN:]):
         lines.append(f"  … and {format_count(rest, 'smaller file')}")
     return "\n".join(map(make_printable, lines))
+
+
+def describe_simulated_files(run: Path) -> str:
+    """Say where the first worker of a simulated script has its files; empty if it has none."""
+    files = RunFolder(run)
+    written = [own for own, _ in files_below(files.worker(0).hidden)]
+    if not (files.simulated.exists() and written):
+        return ""
+    where = run / _common_path(written).relative_to(run.absolute())
+    return make_printable(f"the script's files, which have replaced none of yours: {where}")
 
 
 def _common_path(paths: Collection[Path]) -> Path:

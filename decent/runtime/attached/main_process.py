@@ -49,9 +49,9 @@ _is_shown = False  # whether the script has seen a rank above 0
 
 
 def first_local_worker() -> int:
-    """Return the lowest worker id on this machine; a `--compare` baseline gets its own id."""
+    """Return the lowest worker id on this machine. In a trial, each worker is a machine."""
     world = here()
-    return world.me if world.is_baseline else min(world.here, default=0)
+    return world.me if world.is_trial else min(world.here, default=0)
 
 
 def is_main() -> bool:
@@ -139,7 +139,7 @@ class LocalBarriers:
             self._announce_once(DECIDED)
             return False
         endpoints = Endpoints(world.folder)
-        if is_main() and own_step_s is not None:
+        if is_main() and own_step_s is not None and not world.is_simulated:
             for worker in _wait_for_most(max(PATIENCE_S, own_step_s)):
                 say(f"worker {worker} is slow in its first step, so the others begin without it")
                 endpoints.publish(worker, Endpoint(gone=SLOW_START))

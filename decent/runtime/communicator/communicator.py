@@ -156,7 +156,8 @@ class Communicator:
         self._do_due_work()
         now_s = self.now()
         if self.shared.steps < self.shared.wake_step:
-            wait_s = min(self.worker.wake_s() - now_s, self._close_at_s - now_s, at_most_s)
+            wake_s = min(self.worker.wake_s(), self.network.wake_s, self._close_at_s)
+            wait_s = min(wake_s - now_s, at_most_s)
             self.network.poller.poll(math.ceil(1000 * max(0.0, wait_s)))
         self.worker.context.now_s = self.now()
         for message in self._messages():

@@ -6,6 +6,7 @@ Payloads for workers of the same run folder go through shared memory, everything
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -16,6 +17,7 @@ import numpy as np
 
 from decent.errors import PeerRefused, ProtocolError, WrongKey
 from decent.runtime.communicator.connections import ConnectionEvent, Connections
+from decent.runtime.communicator.delays import Delays
 from decent.runtime.shared.communicator_process import CommunicatorSpec
 from decent.runtime.shared.endpoints import Endpoint, Endpoints
 from decent.runtime.shared.shared_state import SharedState
@@ -40,6 +42,7 @@ class Network:
     """
 
     worker: Worker
+    _delays: Delays | None = None
 
     def __init__(
         self,
@@ -52,6 +55,8 @@ class Network:
         self._spec = spec
         self._endpoints = endpoints
         self._now = now
+        if spec.links is not None:
+            self._delays = Delays(spec.links)
         first = spec.topology.neighbours(spec.me) if spec.me < spec.topology.n else {}
         self._peers = {b"%d" % peer: peer for peer in first}  # only these have shared buffers
         self._dtype = np.dtype(spec.dtype)
@@ -96,8 +101,22 @@ class Network:
         for packet in packets:
             peer = packet.message.dst
             if self._sockets.has_route_to(peer) or self._connections.dial(self.worker, peer, now_s):
-                control = m.uses_side_channel(packet.message)
-                self._sockets.send(peer, self._encode(packet), control)
+                if self._delays is None:
+                    control = m.uses_side_channel(packet.message)
+                    self._sockets.send(peer, self._encode(packet), control)
+                else:
+                    self._delays.hold(packet, self._encode(packet), self._now())
+        if self._delays is not None:
+            self._send_delayed(self._delays, self._now())
+
+    def _send_delayed(self, delays: Delays, now_s: float) -> None:
+        for held in delays.release(now_s):
+            self._sockets.send(held.peer, held.frames, held.is_control)
+
+    @property
+    def wake_s(self) -> float:
+        """The time at which `flush` has a delayed message to send."""
+        return math.inf if self._delays is None else self._delays.next_s
 
     def received_packets(self) -> Iterator[Packet]:
         """Yield the valid packets that have arrived."""
@@ -121,6 +140,8 @@ class Network:
 
     def close(self) -> None:
         """Close all connections. After a loss of peers that can hang, so the wait is limited."""
+        if self._delays is not None:
+            self._send_delayed(self._delays, math.inf)
         thread = threading.Thread(target=self._close, daemon=True)
         thread.start()
         thread.join(CLOSE_S)

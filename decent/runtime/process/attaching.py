@@ -74,7 +74,7 @@ def names_used_in_file(file: Path) -> set[str]:
 
 def attach(world: World) -> ScriptObserver | None:
     """Observe the script from now on, unless it has a Gossip of its own."""
-    if world.is_baseline:
+    if world.is_trial:
         _isolate_script_output(world)
     elif world.folder is not None:
         log_written_files(world.folder, RunFolder(world.folder).worker(world.me).written)
@@ -100,7 +100,7 @@ def attach(world: World) -> ScriptObserver | None:
     moved_classes.check_after_imports()
     may_catch_up = world.span is not None or world.rejoins or bool(world.here)
     may_catch_up |= world.first_phase > 1
-    if may_catch_up or not main_process.is_main():
+    if (may_catch_up or not main_process.is_main()) and not world.is_simulated:
         hidden = RunFolder(world.folder).worker(world.me).hidden
         script.files.begin(world.folder, hidden, main_process.is_main())
     if world.me:

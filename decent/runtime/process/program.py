@@ -28,6 +28,7 @@ from decent.inputs.notebook import is_notebook
 from decent.inputs.script import Script, find_command
 from decent.runtime.process.notebook.cells import run_notebook
 from decent.runtime.shared.processes import StopSignalHandler
+from decent.runtime.world import here
 
 LAUNCHER_MODULES = "torch.distributed.run", "accelerate.commands.launch"
 """`launchers` changes these when they are imported. Run as `__main__`, they would stay unchanged"""
@@ -40,7 +41,7 @@ def run_main(script: Script) -> None:
     """
     main = ModuleType("__main__")
     sys.modules["__main__"] = main
-    sys.argv = [script.program, *script.arguments]
+    sys.argv = [script.program, *script.arguments_of(here().me)]
     if script.command is not None:
         sys.exit(find_command(script.command).load()())
     elif script.module in LAUNCHER_MODULES:

@@ -27,6 +27,7 @@ from decent.errors import CommunicatorError, DecentError
 from decent.runtime.shared import answers, commands
 from decent.runtime.shared.answers import Answer
 from decent.runtime.shared.commands import Command
+from decent.runtime.shared.network_model import Network
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.shared.waiting import Reminder, describe_wait
 from decent.schedule import Schedule
@@ -90,6 +91,7 @@ class CommunicatorSpec:
     here: tuple[int, ...] = ()  # workers of this machine; empty: all are
     returns: bool = False  # is restarted if it dies, so its peers are not told
     threads: int = 1  # that it may use for the compiled loops of the codes
+    links: Network | None = None  # that delay the messages of a simulated script
 
     @property
     def audited_chunks(self) -> tuple[int, ...] | None:

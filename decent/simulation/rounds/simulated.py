@@ -16,9 +16,9 @@ from torch import Tensor
 from decent.config import Config
 from decent.errors import ConfigError
 from decent.inputs import numbers
+from decent.runtime.shared.network_model import HEADER_BYTES
 from decent.schedule import stream
 from decent.simulation.cluster import step_durations
-from decent.simulation.network import HEADER_BYTES
 from decent.simulation.rounds.channel import (
     EncodingChannel,
     Ints,

@@ -16,9 +16,9 @@ import numpy as np
 
 from decent.dynamics import Gossip
 from decent.errors import ConfigError
+from decent.runtime.shared.network_model import Network
 from decent.schedule import Never
 from decent.simulation.cluster import Cluster, Pace
-from decent.simulation.network import Network
 from decent.topology import Link, Topology, family
 from decent.worker import Limits, RunSettings, Worker
 from decent.worker.means.reduction import spanning_tree

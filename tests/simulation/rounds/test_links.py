@@ -16,8 +16,8 @@ from decent import config as configs
 from decent.errors import ConfigError, ProtocolError
 from decent.files.records import Outcome
 from decent.learning.objective import consensus_distance
+from decent.runtime.shared.network_model import HEADER_BYTES
 from decent.simulation import simulate
-from decent.simulation.network import HEADER_BYTES
 from decent.simulation.rounds import DPSGD, METHODS, Problem, Round, follow, get
 from decent.simulation.rounds.encoding import Encoding
 from decent.simulation.rounds.simulated import Clocks, SimulatedChannel

@@ -136,6 +136,8 @@ class ScriptWrites:
 
     def _hidden_models(self) -> list[tuple[Path, Path]]:
         """Return the hidden files of safetensors and `torch.save`, with their real paths."""
+        if self._world.is_simulated:  # they stay where they are
+            return []
         files = files_below(self._folder.hidden)
         found = [e for e in files if e[0].suffix == ".safetensors" or zipfile.is_zipfile(e[0])]
         return sorted(found, key=lambda each: each[0].stat().st_mtime_ns)

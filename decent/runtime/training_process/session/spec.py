@@ -10,6 +10,7 @@ import torch
 from decent.errors import ConfigError
 from decent.model.vector import Layout
 from decent.runtime.shared.communicator_process import CommunicatorSpec
+from decent.runtime.shared.network_model import Network
 from decent.runtime.training_process.method import ExchangeMethod
 from decent.runtime.world import World
 from decent.system.resources import cores
@@ -50,7 +51,7 @@ def communicator_spec(
         raise ConfigError(
             "a run of several workers needs a folder for its files", remedy="use World(folder=…)"
         )
-    apart = not configured.on_one_machine(config, topology)
+    apart = world.is_simulated or not configured.on_one_machine(config, topology)
     announced = configured.announced_address(config, world.me, world.here or [world.me])
     settings = replace(
         configured.run_settings(config, layout.numel, np.dtype(layout.dtype).itemsize, apart),
@@ -71,9 +72,11 @@ def communicator_spec(
     limits = replace(settings.limits, wait=wait, keeps_ratio=method.config.keeps_ratio)
     if limits.sites and not world.here:  # all workers are this launcher's
         limits = replace(limits, sites=replace(limits.sites, may_return=False))
-    if world.is_attached and not (limits.sites or has_spare_cores(world, trains_on_cpu)):
+    has_own_core = world.is_simulated or has_spare_cores(world, trains_on_cpu)
+    if world.is_attached and not (limits.sites or has_own_core):
         least = LEAST_EFFORT * torch.get_num_threads() if trains_on_cpu else SPARING
         limits = replace(limits, effort=SPARING, least_effort=least)
+    links = Network.of(config, topology) if world.is_simulated else None
     return CommunicatorSpec(
         me=world.me,
         topology=topology,
@@ -88,7 +91,7 @@ def communicator_spec(
         folder=str(world.folder),
         address=configured.listening_address(config, topology, world.me, announced),
         announced=announced,
-        shared_memory=runtime.shared_memory and not runtime.record,
+        shared_memory=runtime.shared_memory and not (runtime.record or world.is_simulated),
         encrypt=configured.uses_encryption(config, topology),
         key_file=configured.find_key_file(config, topology, world.me),
         ledger=False if runtime.record else runtime.ledger,
@@ -99,4 +102,5 @@ def communicator_spec(
         here=world.here,
         returns=world.returns,
         threads=1 if runtime.record else max(1, spare_cores(world, trains_on_cpu)),
+        links=links,
     )

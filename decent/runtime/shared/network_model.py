@@ -1,4 +1,4 @@
-"""A modelled network in virtual time, with latency, bandwidth, jitter, loss and other faults.
+"""A modelled network for simulations, with latency, bandwidth, jitter, loss and other faults.
 
 A message of B bytes from i to j is sent when the link is free, takes B/bandwidth to send, and then
 the link's latency to arrive. Heartbeats and receipts have a connection of their own and do not
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -17,6 +18,9 @@ from decent.schedule import stream
 from decent.topology import Link, Topology
 from decent.worker import Packet
 from decent.worker.wire.messages import Hello, checksum, uses_side_channel
+
+if TYPE_CHECKING:
+    from decent.config import Config
 
 HEADER_BYTES = 100
 """The approximate size of a header on the wire."""
@@ -45,6 +49,14 @@ class Network:
     _streams: dict[tuple[int, int], np.random.Generator] = field(default_factory=dict)
     bottlenecks: Callable[[int, int], Iterable[tuple[Hashable, float]]] = lambda src, dst: ()
     """returns the name and the bits per second of each further queue between two workers"""
+
+    @classmethod
+    def of(cls, config: Config, topology: Topology) -> Network:
+        """Return the network of a simulation, with the default link of its `[simulation]`."""
+        table = config.simulation
+        bandwidth_bps = None if table.bandwidth_mbps is None else 1e6 * table.bandwidth_mbps
+        default = Link(table.latency_s, bandwidth_bps)
+        return cls(topology, default, config.seed, table.jitter, table.loss)
 
     def arrivals(self, packet: Packet, now_s: float) -> list[float]:
         """Send `packet` and return the times at which it arrives: one, none or two."""
