@@ -20,10 +20,7 @@ UNCLEAR = (
     "decent cannot tell how each term of the loss grows with the batch (if all are means over "
     "samples, or all are sums, use --set work.loss=mean or sum)"
 )
-CONTRACT = (
-    "Steps, schedules, evaluations and files stay as alone. Printed training losses and accuracies "
-    "are estimated from this worker's samples"
-)
+CONTRACT = "Training metrics are estimated from this worker's samples"
 SMALLER = "use 1/{workers} of the batch size with as many steps, or else 1/{workers} of the steps"
 STATE_LOSS = "add --set work.loss=mean if the loss is a mean over independent samples"
 WITHOUT_SUM = (
