@@ -79,6 +79,8 @@ class Plan:
     keys_of_user: tuple[str, ...] = ()
     """the dotted keys that the user has set, and not an included configuration"""
     is_real: bool = True
+    is_limited: bool = False
+    """whether an invitation lets in only the planned number of workers"""
 
     @property
     def has_processes(self) -> bool:
@@ -109,14 +111,19 @@ class Plan:
 
     def title_with(self, method: MethodNames) -> str:
         """Describe the run and its averaging `method` in one line, for the start of the output."""
-        workers = format_count(self.topology.n, "worker")
-        if self.config.can_grow and self.config.runtime.min_workers == 1:
-            workers = "any number of workers"
         how = describe_method(method)
         name = self.name
         if self.has_processes and not self.is_real:
             name += ", simulated"
-        return f"{name} · {workers} (graph: {method['graph']}) · {how}"
+        return f"{name} · {self.describe_size()} (graph: {method['graph']}) · {how}"
+
+    def describe_size(self) -> str:
+        """Return a text such as "8 workers", "up to 8 workers" or "any number of workers"."""
+        least = self.config.runtime.min_workers
+        if self.config.can_grow and least == 1 and not self.is_limited:
+            return "any number of workers"
+        workers = format_count(self.topology.n, "worker")
+        return f"up to {workers}" if self.is_real and least and least < self.topology.n else workers
 
 
 @dataclass(frozen=True)

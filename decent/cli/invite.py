@@ -149,6 +149,7 @@ def launch_with_invitation(
     if terms.is_open:
         own = run.with_method_that_grows(target, own, script)
     new = run.plan_to_join(target, own, script, range(workers))
+    new = replace(new, is_limited=not terms.is_open)
     sent = new.config.script.arguments[: -kept or None]
     data = OutgoingFiles(invite.data, sent)
     if terms.is_open and not new.config.can_grow:

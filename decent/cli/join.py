@@ -419,6 +419,7 @@ def _make_plan(
     settings = [*workplace.settings, *own.overrides()]
     plan = execution.make_plan(tables, settings, out=None if is_same else own.out)
     execution.check_insecure(plan.config, confirmed=False)
+    plan = replace(plan, is_limited=not offer.is_open)
     return replace(plan, out=earlier, resumes=True) if is_same else plan
 
 

@@ -31,7 +31,6 @@ from decent.launcher import resume as resuming
 from decent.launcher.capacity import workers_for_gpus
 from decent.observe.adapter import code_to_load, render_answers
 from decent.observe.console import DisplayGuard, make_console
-from decent.observe.formatting import format_count
 from decent.observe.live import LiveView, describe_statuses, progress_line
 from decent.observe.method import has_plain_view, is_default, planned_method
 from decent.observe.metrics import serve_metrics
@@ -198,10 +197,7 @@ def _write_report_if_long(result: Result) -> str:
 def _title_of_real_run(plan: Plan, method: MethodNames) -> str:
     if not (is_default(method) and plan.is_real):
         return plan.title_with(method)
-    workers = format_count(plan.topology.n, "worker")
-    if 0 < (plan.config.runtime.min_workers or 0) < plan.topology.n:
-        workers = f"up to {workers}"
-    return f"{plan.name} · {workers}"
+    return f"{plan.name} · {plan.describe_size()}"
 
 
 class RunTitle:

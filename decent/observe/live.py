@@ -151,7 +151,7 @@ class LiveView:
         self._printed = ""  # the last line, and when the next one is due
         self._due_s = 0.0
         self._gap_s = LINE_EVERY_S
-        self._statuses: Sequence[Status] = [{"worker": i} for i in range(len(names))]
+        self._statuses: Sequence[Status] = ()
         self._guard = DisplayGuard(console, "the progress")
         self._shown: RenderableType = Text()
         self._redirection = ExitStack()
@@ -226,6 +226,8 @@ class LiveView:
         rows = max(self._console.height - SPARE_LINES - len(bars), 1)
         elapsed = format_duration(self._clock() - self._start_s)
         title = Text.assemble((self.title, "bold"), (f" · {elapsed}", "dim"))
+        if not statuses:  # it is not known yet which workers run here
+            return Group(*bars, "", title, "", Text(self.note or "starting", "dim"))
         table = self._overview if self.is_plain else self._details
         return Group(*bars, "", title, "", *table(statuses, rows))
 

@@ -6,16 +6,20 @@ import io
 import json
 import subprocess
 import sys
+from importlib import import_module
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 from rich.console import Console
 
 from decent import execution
+from decent.cli import main
 from decent.cli.run import RunTitle
 from decent.files.records import MethodNames
 from decent.inputs.script import Script
 from decent.observe.live import LiveView
+from decent.system import fork_server
 
 SCRIPT = """
 import torch
@@ -66,6 +70,30 @@ def test_a_line_that_could_not_wait_is_corrected() -> None:
     title.update([{"method": PAIRS}], may_wait=True)
     title.update([{"state": "starting"}], may_wait=False)
     assert log.getvalue() == f"json · {BY_DEFAULT}\njson · {CHOSEN}\n"
+
+
+@pytest.mark.parametrize(
+    ("options", "size"),
+    [
+        ("--invite 1", "up to 2 workers"),
+        ("--invite 1 --averaging gossip", "up to 2 workers"),
+        ("--invite 3 --averaging diloco", "up to 4 workers"),
+        ("--invite 1 --averaging gossip --min-workers 2", "2 workers"),
+        ("--invite any", "any number of workers"),
+    ],
+)
+def test_the_title_says_how_many_an_invitation_lets_in(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: str, size: str
+) -> None:
+    plans = []
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(fork_server, "prepare_early", lambda: None)
+    invite = import_module("decent.cli.invite")
+    monkeypatch.setattr(invite, "_run_as_inviter", lambda _, plan, *rest: plans.append(plan) or 0)
+    (tmp_path / "train.py").write_text("import torch")
+    done = CliRunner().invoke(main, ["launch", *options.split(), "train.py"])
+    assert done.exit_code == 0, done.output
+    assert plans[0].title.startswith(f"train · {size} (")
 
 
 @pytest.mark.long

@@ -93,6 +93,17 @@ def test_the_table_has_a_bar_for_each_worker() -> None:
     assert max(map(len, text.splitlines())) <= 80
 
 
+def test_only_workers_with_a_status_have_a_row() -> None:
+    on = console(True, height=40)
+    with LiveView(on, "digits", [f"place-{i}" for i in range(128)]) as live:
+        pass
+    assert "starting" in written(on)
+    assert "place-" not in written(on)
+    on.print(live.render([{"worker": 7}]))
+    assert "place-7" in written(on)
+    assert written(on).count("place-") == 1
+
+
 def test_more_workers_than_lines_are_counted() -> None:
     on = console(True, height=24)
     names = [str(i) for i in range(40)]
