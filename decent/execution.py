@@ -22,19 +22,20 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from decent import config as configs
 from decent import launcher, observe, simulation
 from decent.config import Config, overrides
-from decent.config.objects import with_names
-from decent.errors import ConfigError, DecentError, describe_exception
+from decent.config.averaging import Averaging
+from decent.config.objects import Graph, with_names
+from decent.errors import ConfigError, DecentError, InputWarning, describe_exception
 from decent.files import copies, digests
 from decent.files.machines import read_machines
 from decent.files.outputs import OutputFolder, check_folder, check_run_folder, new_folder
-from decent.files.records import MethodNames, Outcome, Status, Summary
+from decent.files.records import MethodNames, Outcome, Status
 from decent.files.run_folder import RunFolder
 from decent.files.writing import warn_on_os_error, write_stored
 from decent.inputs import deadline, finder, toml, trust
@@ -43,13 +44,17 @@ from decent.inputs.script import IN_WORKER, NONE, SUFFIXES, Script
 from decent.launcher import alone, secret_arguments
 from decent.launcher import resume as resuming
 from decent.observe import harm
-from decent.observe.curves import Curve
 from decent.observe.formatting import format_count
 from decent.observe.method import describe_method, planned_method
 from decent.observe.summary import has_failed
+from decent.result import Result as Result
+from decent.schedule import Schedule, View
 from decent.simulation import unused
 from decent.topology import Topology
-from decent.topology.families import FAMILIES
+from decent.topology.families import FAMILIES, check_options_exist
+
+if TYPE_CHECKING:
+    from decent.learning.task import Task
 
 DEFAULT = "digits"
 """the configuration of a run for which none is given, except for how its workers average"""
@@ -126,32 +131,6 @@ class Plan:
         return f"up to {workers}" if self.is_real and least and least < self.topology.n else workers
 
 
-@dataclass(frozen=True)
-class Result:
-    """A run that has ended, also if it has failed or was interrupted."""
-
-    folder: Path
-    summary: Summary
-    """the content of summary.json"""
-    ok: bool
-    """whether the run has succeeded; if not, `summary["faults"]` says why"""
-    outcome: Outcome
-    """what the engine has returned: more details, such as the curves of an ideal simulation"""
-
-    @property
-    def merged(self) -> Path | None:
-        """The file of the merged model, or None if there is none."""
-        path = RunFolder(self.folder).merged
-        return path if path.exists() else None
-
-    @property
-    def curves(self) -> dict[str, Curve]:
-        """The run's curves, by metric name. A curve has `steps`, `values` and `costs`."""
-        from decent.observe.report.groups import MeasuredRun  # late: it imports the audit
-
-        return MeasuredRun(self.folder).curves
-
-
 def run(
     config: configs.Source | Config = None,
     out: str | Path | None = None,
@@ -164,36 +143,41 @@ def run(
     compare: bool = False,
     resume: str | Path | None = None,
     on_status: OnStatus | None = None,
-    task: Any = None,
-    schedule: Any = None,
-    topology: Any = None,
+    averaging: Averaging | None = None,
+    steps: int | None = None,
+    task: str | Task | Callable[..., Task] | None = None,
+    schedule: str | Schedule | type[Schedule] | Callable[[View], Iterator[Any]] | None = None,
+    topology: str | Path | Topology | Graph | None = None,
 ) -> Result:
     """Train the workers of a run, as `decent launch` does, and return its result.
 
     `config` is the name or the file of a configuration, a pair of both, its tables, a `Config`, or
-    the file of a script or notebook; by default the task "digits". A script gets the `arguments`.
+    the file of a script or notebook; by default the task "digits". A script gets the `arguments`,
+    with each worker's number in the place of {worker}.
     `settings` change keys of the configuration: {"topology.rate": 0.1} or ["topology.rate=0.1"].
-    `task`, `schedule` and `topology` are such keys too. They may be names or objects, such as a
-    class, a generator function and a graph of NetworkX; so may a method or a compressor.
+    `averaging`, `steps`, `task`, `schedule` and `topology` are such keys too. The last three may be
+    names or objects, such as a class, a generator function and a graph of NetworkX; so may a
+    method, a compressor or an optimizer of torch.
     `private` makes each worker a site with data of its own, like `--private`.
 
     `out` is the folder for the results, which must be new or empty; by default runs/NAME-TIME.
-    `simulate` trains in virtual time in this process, like `decent simulate`. `compare` adds the
-    results of other methods to the summary. `resume` is the folder of an interrupted run, which
-    continues with its own configuration. `on_status` is called with the status of each worker, a
-    few times a second; an exception in it ends the run.
+    `simulate` models the links, like `decent simulate`. `compare` adds the results of other methods
+    to the summary. `resume` is the folder of an interrupted run, which continues with its own
+    configuration. `on_status` is called with the status of each worker, a few times a second; an
+    exception in it ends the run.
 
-    Nothing is printed. A run that has failed returns its result too: see `Result.ok`. Raises
-    InputError for unusable input, and then leaves no folder; and KeyboardInterrupt when an
-    interrupted run has saved everything.
+    Nothing is printed, but settings without an effect are named in an InputWarning. A run that has
+    failed returns its result too: see `Result.ok`. Raises InputError for unusable input, and then
+    leaves no folder; and KeyboardInterrupt when an interrupted run has saved everything.
     """
     if IN_WORKER in os.environ:
         raise ConfigError(
             "decent.run() was called in a worker of a run",
             remedy="put the script or the task that workers run into a file of its own",
         )
-    chosen = _settings_as_strings({"task": task, "schedule": schedule, "topology": topology})
-    settings = [*chosen, *_settings_as_strings(settings)]
+    keywords: dict[str, Any] = {"averaging": averaging, "steps": steps, "task": task}
+    keywords |= {"schedule": schedule, "topology": topology}
+    settings = [*_settings_as_strings(keywords), *_settings_as_strings(settings)]
     if private:
         settings.append('work.data="private"')
     words = [*settings]
@@ -220,6 +204,8 @@ def run(
         check_insecure(plan.config, confirmed=_runtime_settings(words).insecure)
     if compare:
         check_comparable(plan.config)
+    for notice in plan.unused_notices():
+        warnings.warn(notice, InputWarning, stacklevel=2)
 
     result = run_plan(plan, engine, lambda folder: nullcontext(on_status or _ignore_statuses))
     if result.summary["interrupted"]:
@@ -292,6 +278,8 @@ def make_plan(
     Raises InputError if the run is not possible.
     """
     if isinstance(source, str | Path) and Path(source).suffix in SUFFIXES:
+        if isinstance(arguments, str):
+            raise ConfigError("arguments is one text", remedy="give a list of words")
         script = Script(file=str(source), arguments=tuple(map(str, arguments)))
         source = None
     elif arguments:
@@ -335,6 +323,7 @@ def make_plan(
         if folder.identity.exists():  # a run folder, which may be somebody else's
             resuming.check_trusted(folder.path, config)
     config.check()
+    check_options_exist(config.topology.options)  # which a graph's file ignores
     topology = config.make_topology()
     if out is not None:
         out = Path(out)

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Mapping
 from datetime import date
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import cloudpickle
 import numpy as np
@@ -34,6 +34,12 @@ import pathlib as _pathlib, pickle as _pickle, sys as _sys
 _sys.path += [each for each in {path!r} if each not in _sys.path]
 {name} = _pickle.loads(_pathlib.Path(__file__).with_suffix(".pickle").read_bytes())
 """
+
+
+class Graph(Protocol):
+    """A graph of NetworkX."""
+
+    def adjacency(self) -> Any: ...
 
 
 def with_names(settings: Mapping[str, Any], above: str = "") -> dict[str, Any]:
@@ -59,7 +65,14 @@ def _as_plain(key: str, value: Any) -> Any:
     if _is_graph(value):
         graph = _as_topology(value)
         return str(_store(_as_name(graph.family) + ".toml", to_toml(graph)))
-    if key.removesuffix(".name").rpartition(".")[2] in (*TABLES, *OPTIONS):
+    table = key.removesuffix(".name").rpartition(".")[2]
+    is_of_torch = isinstance(value, type) and value.__module__.startswith("torch.optim.")
+    if table == "optimizer" and is_of_torch:
+        return value.__name__
+    if table == "task" and not hasattr(value, "data") and hasattr(value, "named_parameters"):
+        remedy = "give a class with the methods of decent.Task, or run your script"
+        raise ConfigError(f"{key} is a model, which has no data and no loss", remedy=remedy)
+    if table in (*TABLES, *OPTIONS):
         return _name_object(key, value)
     raise ConfigError(
         f"{key} is a {type(value).__name__}, which a configuration cannot hold",

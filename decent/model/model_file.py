@@ -217,6 +217,21 @@ def load_state(path: Path) -> dict[str, Tensor]:
     return state | {alias: state[name] for alias, name in aliases.items()}
 
 
+def load_into(model: nn.Module, path: Path) -> None:
+    """Load a file into `model`, whose frozen parameters it may lack.
+
+    Raises ModelError, and leaves the model as it is, if the two do not fit.
+    """
+    state = load_state(path)
+    own = model.state_dict(keep_vars=True)
+    wrong = [name for name in state if name not in own or own[name].shape != state[name].shape]
+    wrong += [name for name in learnable_parameters(model) if name not in state]
+    if wrong:
+        message = f"{path} does not fit this model: they differ in {wrong[0]}"
+        raise ModelError(message, remedy="build the model as it was trained")
+    model.load_state_dict(state, strict=False)
+
+
 def load_metadata(path: Path) -> dict[str, str]:
     """Return the metadata of a safetensors file."""
     with open_model(path) as file:

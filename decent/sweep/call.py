@@ -67,10 +67,10 @@ def run_sweep(
 ) -> SweepResult:
     """Tune and compare methods in simulations, as `decent sweep` does, and return the result.
 
-    `keys` are those of a sweep's `file`, and replace them: `base`, `seeds`, `graphs`, `settings`,
-    `tune`, `methods` and `cases`. Tasks, schedules, graphs and the like may be objects. `out` is
-    the folder, by default runs/FILE or runs/sweep, whose finished runs are reused. `jobs` runs are
-    made at a time, and `on_progress` gets a line after each.
+    `keys` are those of a sweep's `file`, and replace them: `base`, `arguments`, `seeds`, `graphs`,
+    `settings`, `tune`, `methods` and `cases`. Tasks, schedules, graphs and the like may be objects.
+    `out` is the folder, by default runs/FILE or runs/sweep, whose finished runs are reused. `jobs`
+    runs are made at a time, and `on_progress` gets a line after each.
 
     Notices are issued as InputWarning. Raises InputError for unusable input, before any run.
     """

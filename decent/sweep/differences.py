@@ -47,6 +47,8 @@ def _settings_of(line: Group) -> tuple[dict[str, Any], list[str]]:
     every["topology.rate"] = float(f"{graph.models_per_worker():.3g}")
     keys = every.keys() - {"merge.of", "simulation.momentum"}  # for which it would load code
     hidden = {*HIDDEN, *line.values, *unused.unused_keys(config, graph, keys, is_real=False)}
+    if any(key.startswith("-") for key in line.values):
+        hidden.add("script.arguments")
     hidden.add("averaging" if round_names.is_round_based(config) else "method.name")
     return every, [key for key, value in every.items() if key not in hidden and value is not None]
 

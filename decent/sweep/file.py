@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import chdir
 from dataclasses import dataclass
 from itertools import product
@@ -31,6 +31,7 @@ class SweepFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The keys of a sweep's file; docs/sweeps.md explains them."""
 
     base: str | None = None
+    arguments: tuple[str, ...] = ()
     seeds: tuple[Whole, ...] = (1, 2, 3)
     graphs: tuple[str, ...] = ()
     settings: Settings = {}
@@ -71,11 +72,18 @@ class Sweep:
     cells: list[Cell]
 
 
-def read_sweep_file(path: Path) -> Sweep:
-    """Read and check a sweep. Raises ConfigError, which names the file and the run."""
+def read_sweep_file(path: Path, script: Sequence[str] = ()) -> Sweep:
+    """Read and check a sweep. Raises ConfigError, which names the file and the run.
+
+    A `script` and its arguments replace those of the file, and run in the current folder.
+    """
     tables = toml.read(path)
+    home = path.resolve().parent
+    if script:
+        tables |= {"base": script[0], "arguments": script[1:]}
+        home = Path.cwd()
     try:
-        return plan_sweep(tables, path.resolve().parent)
+        return plan_sweep(tables, home)
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
 
@@ -154,7 +162,8 @@ def _make_cell(file: SweepFile, tune: Tune, case: str, of_case: Settings, method
         values = dict(zip(grid, point, strict=True))
         label = ", ".join(filter(None, (str(cell), describe_values(values))))
         layers = [_flatten(file.settings), fixed, values]
-        trials = [plan_trial(label, file.base, layers, seed) for seed in (tune.seed, *file.seeds)]
+        seeds = tune.seed, *file.seeds
+        trials = [plan_trial(label, file.base, file.arguments, layers, seed) for seed in seeds]
         cell.candidates.append(Candidate(values, trials[0], trials[1:]))
     return cell
 

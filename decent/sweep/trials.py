@@ -21,6 +21,8 @@ from decent.errors import ConfigError, InputError, InputWarning, RuntimeFault
 from decent.files.records import Status
 from decent.files.writing import read_stored, write_stored
 from decent.inputs.trust import is_import_path
+from decent.launcher import secret_arguments
+from decent.runtime.shared.project import find_modules
 from decent.sweep.code import digest_of, imported_code, installed_code
 
 FINISHED = "finished.json"
@@ -66,17 +68,31 @@ class Trial:
 
 
 def plan_trial(
-    label: str, base: str | None, layers: Sequence[Mapping[str, Any]], seed: int
+    label: str,
+    base: str | None,
+    arguments: Sequence[str],
+    layers: Sequence[Mapping[str, Any]],
+    seed: int,
 ) -> Trial:
-    """Plan a run with `layers` of settings, of which the last has priority. Raises ConfigError."""
+    """Plan a run with `layers` of settings, of which the last has priority. Raises ConfigError.
+
+    Keys that begin with a dash are options of the script `base`, and follow its `arguments`.
+    """
     keys = {key for layer in layers for key in layer}
     if keys & {"seed", "simulation.replicas"}:
         remedy = "list the seeds at the top of the file: seeds = [1, 2, 3]"
         raise ConfigError(f"{label}: a run of a sweep cannot choose its seeds", remedy=remedy)
-    words = [word for layer in layers for word in overrides.format_overrides(layer)]
+    options = {key: value for each in layers for key, value in each.items() if key.startswith("-")}
+    settings = [{key: each[key] for key in each if key not in options} for each in layers]
+    words = [
+        *(word for each in settings for word in overrides.format_overrides(each)),
+        f"seed={seed}",
+    ]
+    arguments = [*arguments, *_as_arguments(options)]
     try:
         with warnings.catch_warnings(record=True, action="always", category=InputWarning) as caught:
-            plan = execution.make_plan(base, [*words, f"seed={seed}"], real=False, scripts=False)
+            plan = execution.make_plan(base, words, arguments=arguments, real=False)
+            secret_arguments.reveal(plan.config)  # which stores them for the pool's processes
     except InputError as error:
         raise ConfigError(f"{label}: {error}") from None
     config = plan.config
@@ -87,10 +103,21 @@ def plan_trial(
         runtime = msgspec.structs.replace(config.runtime, **off)
         config = msgspec.structs.replace(config, runtime=runtime)
     tables = msgspec.to_builtins(config)
-    files = sorted(map(digest_of, {*_files_named_in(tables)}))
+    named = [tables, *map(config.script.arguments_of, range(plan.topology.n if arguments else 0))]
+    modules = find_modules(config).values() if config.script.is_set else ()
+    files = sorted(map(digest_of, {*_files_named_in(named), *modules}))
     identity = json.dumps([installed_code(), tables, files], sort_keys=True)
     folder = f"runs/{hashlib.sha256(identity.encode()).hexdigest()[:16]}"
     return Trial(label, replace(plan, config=config), folder, _input_warnings(caught))
+
+
+def _as_arguments(options: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the words of a script's options. A flag is true or false, and a list several values."""
+    for option, value in options.items():
+        if value is not False:
+            yield option
+        if not isinstance(value, bool):
+            yield from map(str, value if isinstance(value, list) else [value])
 
 
 def _input_warnings(caught: Sequence[warnings.WarningMessage]) -> list[str]:
@@ -136,13 +163,15 @@ def run_trial(trial: Trial, out: Path) -> None:
     with warnings.catch_warnings(record=True, action="always", category=InputWarning) as caught:
         try:
             monitor = nullcontext(lambda statuses: None)
-            summary = execution.run_plan(plan, simulation.simulate, lambda path: monitor).summary
+            summary = execution.run_plan(plan, plan.engine, lambda path: monitor).summary
         except RuntimeFault as fault:
             finished.fault = str(fault)
         else:
             if summary["interrupted"]:
                 raise KeyboardInterrupt
             faults = [each["what"] for each in summary["faults"]]
+            if faults and plan.has_processes and not any(e["steps"] for e in summary["workers"]):
+                raise ConfigError(f"the script has failed before its first step: {faults[0]}")
             finished = Finished(faults[0] if faults else "", summary["notices"])
     finished.notices += _input_warnings(caught)
     finished.code = imported_code()

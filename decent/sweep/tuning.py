@@ -16,7 +16,6 @@ from decent.files.outputs import check_folder
 from decent.files.writing import folder_lock, write_stored
 from decent.observe.report.groups import (
     SWEEP_FILE,
-    USUAL_METRICS,
     MeasuredRun,
     Selection,
     SweepRecord,
@@ -44,9 +43,10 @@ class SweepRun:
         self._out = out
         self._tell = tell
         self._candidates = [each for cell in sweep.cells for each in cell.candidates]
-        devices = {each.tuning.plan.config.simulation.device for each in self._candidates}
+        plans = [each.tuning.plan for each in self._candidates]
+        needs_machine = any(e.has_processes or e.config.simulation.device != "cpu" for e in plans)
         self._best = sweep.tune.best
-        self._pool = Pool(jobs or (cores() if devices == {"cpu"} else 1), sweep.home, out, tell)
+        self._pool = Pool(jobs or (1 if needs_machine else cores()), sweep.home, out, tell)
         self._metric = sweep.tune.metric
         self._notices: set[str] = set()
 
@@ -108,6 +108,7 @@ class SweepRun:
             each.reported[0]
             for each in self._candidates
             if not (each.tuning.finished(self._out) or each.reported[0].finished(self._out))
+            and not each.tuning.plan.has_processes  # a script would take as long to start again
         ]
         if new:
             self._tell(f"checking {len(new)} of {len(self._candidates)} configurations")
@@ -153,8 +154,7 @@ class SweepRun:
         if any(f"merged_{name}" not in final for name in run.merged):
             return None  # a metric is not finite
         if not self._metric:
-            usual = [name for name in USUAL_METRICS if name in run.curves]
-            self._metric = usual[0] if usual else "loss"
+            self._metric = next(iter(run.usual_metrics), "loss")
         if self._metric not in final:
             remedy = did_you_mean(self._metric, final, f"choose one of {', '.join(sorted(final))}")
             raise ConfigError(f"tune.metric: {trial} has no {self._metric}", remedy=remedy)

@@ -89,6 +89,16 @@ def build(name: str, n: int, rate: float, seed: int, options: Mapping[str, Optio
     )
 
 
+def check_options_exist(options: Iterable[str]) -> None:
+    """Raise TopologyError for an option that no family has."""
+    known = {key for each in FAMILIES.values() for key in inspect.signature(each).parameters}
+    known -= {"n", "random"}
+    for key in options:
+        if key not in known:
+            remedy = did_you_mean(key, [*known, *KEYS], "remove it")
+            raise TopologyError(f"there is no key topology.{key}", remedy=remedy)
+
+
 def _checked_options(
     name: str, options: Mapping[str, Option], known: list[str]
 ) -> dict[str, Option]:

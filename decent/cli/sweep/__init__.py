@@ -6,20 +6,25 @@ from pathlib import Path
 
 import click
 
+from decent.cli.launch import SCRIPT_ARGUMENTS, ScriptCommand
 from decent.cli.options import FILE
 
 
-@click.command(short_help="Tune and compare methods in simulations.")
+@click.command(cls=ScriptCommand, short_help="Tune and compare methods in simulations.")
 @click.argument("file", type=FILE, metavar="FILE.toml")
+@click.argument("script", nargs=-1, metavar="[SCRIPT.py [ARGS]...]")
 @click.option("-o", "--out", type=FILE, metavar="DIR", help="Folder for the results.  [runs/FILE]")
 @click.option(
     "-j",
     "--jobs",
     type=click.IntRange(min=1),
     metavar="N",
-    help="Number of runs at a time.  [one for each core; 1 with a GPU]",
+    help="Number of runs at a time.  [one for each core; 1 with a GPU or a script]",
 )
-def sweep(file: Path, out: Path | None, jobs: int | None) -> None:
+@click.pass_context
+def sweep(
+    ctx: click.Context, file: Path, script: tuple[str, ...], out: Path | None, jobs: int | None
+) -> None:
     """Simulate each method of FILE.toml in each case and on several seeds, and write a table, a
     figure and a CSV file. Each method is tuned first, on a seed that is not reported.
 
@@ -32,16 +37,23 @@ def sweep(file: Path, out: Path | None, jobs: int | None) -> None:
       cases.equal = {}
       cases.stragglers = { simulation.step_spread = 0.5 }
 
+    A script takes the place of `base`, and a key such as tune.--lr is one of its options.
+
     The same command continues an interrupted sweep. After a change of the file, it makes only the
     runs that are new. `decent report DIR` draws other figures.
     """
     from decent.cli.sweep.results import write_results
+    from decent.inputs.script import SUFFIXES
     from decent.observe.console import make_console
     from decent.observe.live import progress_line
     from decent.sweep.file import read_sweep_file
     from decent.sweep.tuning import SweepRun
 
-    planned = read_sweep_file(file)
+    if file.suffix in SUFFIXES:
+        raise click.UsageError(
+            f"name the file with the methods first: decent sweep FILE.toml {file}"
+        )
+    planned = read_sweep_file(file, [*script, *ctx.meta[SCRIPT_ARGUMENTS]])
     folder = out or Path("runs", file.stem)
     console = make_console(stderr=True)
     try:

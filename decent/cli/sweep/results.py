@@ -30,7 +30,9 @@ def write_results(folder: Path) -> None:
 def results_table(groups: Sequence[Group], metric: str) -> Table:
     """Return a table with a row for each method and case."""
     tuned = [*dict.fromkeys(key for group in groups for key in group.values)]
-    headings = ("method", *tuned, metric, "virtual s", "MB per worker", "seeds", "graph")
+    is_real = any(run.total.real_seconds for group in groups for run in group.runs)
+    clock = "real s" if is_real else "virtual s"
+    headings = ("method", *tuned, metric, clock, "MB per worker", "seeds", "graph")
     table = make_table(*headings, gap=1)
     case = ""
     for group in groups:
@@ -45,7 +47,7 @@ def results_table(groups: Sequence[Group], metric: str) -> Table:
             f"  {group.method}" if case else group.method,
             *(str(group.values.get(key, ABSENT)) for key in tuned),
             _mean_and_deviation(metric, [run.final[metric] for run in group.runs]),
-            _mean([run.total.virtual_seconds for run in group.runs], 1),
+            _mean([run.total.real_seconds or run.total.virtual_seconds for run in group.runs], 1),
             _mean([run.total.bytes for run in group.runs], 1e6),
             seeds,
             group.graph or ABSENT,

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Sequence
+from functools import partial
+from io import BytesIO
 from itertools import product
 from pathlib import Path
 from statistics import fmean
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -19,8 +21,11 @@ from decent.errors import ConfigError, did_you_mean
 from decent.files.writing import replacing_atomically
 from decent.observe import style
 from decent.observe.curves import Costs
-from decent.observe.report.groups import USUAL_METRICS, Group, MeasuredRun
+from decent.observe.report.groups import Group, MeasuredRun
 from decent.observe.report.measures import Array, is_percentage, scale_y_axis
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 DEFAULT_FILES = ("figure.svg", "figure.pdf")
 COLUMN, PAGE = 3.3, 6.75
@@ -48,6 +53,17 @@ def write_figure(
     ys: Sequence[str],
     metric: str,
 ) -> None:
+    """Write the figure of `draw_figure` to each of the `files`."""
+    figure = draw_figure(groups, xs, ys, metric)
+    with style.use_plot_style(style.PAPER):
+        for file in files:
+            with replacing_atomically(file) as temporary:
+                style.save(figure, temporary, file.suffix.lower())
+
+
+def draw_figure(
+    groups: Sequence[Group], xs: Sequence[str], ys: Sequence[str], metric: str = ""
+) -> Figure:
     """Draw the measures `ys` against `xs` ("steps", "seconds", "bytes") for each case.
 
     Without `xs`, the figure has all that every run has recorded; without `ys`, it shows the
@@ -57,7 +73,7 @@ def write_figure(
     runs = [run for group in groups for run in group.runs]
     if not runs:
         raise ConfigError("there is nothing to draw, because every run has diverged")
-    ys = _choose_measures(runs, ys, (metric, *USUAL_METRICS))
+    ys = _choose_measures(runs, ys, (metric, *runs[0].usual_metrics))
     xs = _choose_axes(runs, xs, ys)
     cases = [*dict.fromkeys(group.case for group in groups)]
     methods = [*dict.fromkeys(group.method for group in groups)]
@@ -93,9 +109,15 @@ def write_figure(
             _share_y_axis([axes for key, axes in panels.items() if key[2] == y], y)
         _add_legend(figure, groups, methods)
         style.fix_layout(figure)  # so that a file does not depend on those before it
-        for file in files:
-            with replacing_atomically(file) as temporary:
-                style.save(figure, temporary, file.suffix.lower())
+    figure._repr_png_ = partial(_as_png, figure)  # for notebooks that have not imported pyplot
+    return cast("Figure", figure)
+
+
+def _as_png(figure: Figure) -> bytes:
+    picture = BytesIO()
+    with style.use_plot_style(style.PAPER):
+        figure.savefig(picture, format="png", dpi=170)
+    return picture.getvalue()
 
 
 def _choose_measures(
@@ -107,7 +129,7 @@ def _choose_measures(
     for name, run in product(names, runs):
         if name not in run.curves:
             known = sorted(run.curves)
-            remedy = f"choose one of {', '.join(known)} with --y" if known else ""
+            remedy = f"choose one of {', '.join(known)}" if known else ""
             message = f"{run.folder} has no curve of {name}"
             raise ConfigError(message, remedy=did_you_mean(name, known, remedy))
     return names
@@ -121,6 +143,8 @@ def _choose_axes(
         x: [run for run in runs if any(np.isnan(_points(run, x, y)[1]).all() for y in ys)]
         for x in X_LABELS
     }
+    for name in {*wanted} - {"steps", "seconds", "bytes"}:
+        raise ConfigError(f"there is no axis {name!r}", remedy="use steps, seconds or bytes")
     if not wanted:
         return [x for x in X_LABELS if not lacking[x]]
     clocks = [x for x in ("virtual_seconds", "real_seconds") if len(lacking[x]) < len(runs)]
@@ -134,7 +158,7 @@ def _choose_axes(
     for name, x in chosen.items():
         if lacking[x]:
             message = f"{lacking[x][0].folder} has not recorded {name} with its curve"
-            raise ConfigError(message, remedy="use --x steps")
+            raise ConfigError(message, remedy="draw it against the steps")
     return [*chosen.values()]
 
 

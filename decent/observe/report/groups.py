@@ -5,13 +5,15 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 import msgspec
+import numpy as np
 
 from decent.config import overrides
 from decent.errors import ConfigError
@@ -24,8 +26,6 @@ from decent.observe.summary import read_summary
 from decent.observe.traces import check_run_folder
 
 SWEEP_FILE = "sweep.json"
-USUAL_METRICS = ("merged_accuracy", "merged_loss", "distance", "loss")
-"""The default metric is the first of these that the runs have."""
 LONGEST_NAME = 60
 """the most characters of the settings that name a group"""
 
@@ -63,7 +63,30 @@ class MeasuredRun:
         found = read_curves(folder)
         self.curves = {each.measure: each for each in found if each.worker is None}
         for name in {each.measure for each in found} - self.curves.keys():
-            self.curves[name] = _mean_of_workers([each for each in found if each.measure == name])
+            curves = [each for each in found if each.measure == name]
+            steps = self._steps_of_sites
+            self.curves[name] = _mean_of_sites(curves, steps) if steps else _mean_of_workers(curves)
+
+    @cached_property
+    def _steps_of_sites(self) -> dict[int | None, int]:
+        """The steps of each merged worker, if they have private data."""
+        file = RunFolder(self.folder).config
+        if self.summary is None or not file.exists():
+            return {}
+        if toml.read(file).get("work", {}).get("data") != "private":
+            return {}
+        among = self.summary["merged_among"]
+        return {
+            e["id"]: e["steps"] for e in self.summary["workers"] if e["id"] in among and e["steps"]
+        }
+
+    @property
+    def usual_metrics(self) -> list[str]:
+        """The curves that say best how good the run is. All that a script has logged is one."""
+        is_script = self.summary is not None and self.summary["script"]
+        logged = [f"merged_{name}" for name in self.merged] if is_script else []
+        names = "merged_accuracy", "merged_loss", *logged, "distance", "loss"
+        return [name for name in names if name in self.curves]
 
     def steps_of(self, curve: Curve) -> list[float]:
         """Return how many steps a worker had made on average, at each point of `curve`."""
@@ -116,6 +139,21 @@ def _mean_of_workers(curves: Sequence[Curve]) -> Curve:
     steps = sorted(by_step)
     means = [fmean(by_step[step]) for step in steps]
     return Curve(None, curves[0].measure, steps, means, [Costs()] * len(steps))
+
+
+def _mean_of_sites(curves: Sequence[Curve], steps: Mapping[int | None, int]) -> Curve:
+    """Return the mean of sites at equal shares of their `steps`, by which they also count.
+
+    Its steps are those of the site that has the most.
+    """
+    merged = [each for each in curves if each.worker in steps]
+    if not merged:
+        return _mean_of_workers(curves)
+    first = max(merged, key=lambda each: steps[each.worker])
+    shares = np.divide(first.steps, steps[first.worker])
+    values = [np.interp(shares * steps[each.worker], each.steps, each.values) for each in merged]
+    means = np.average(values, axis=0, weights=[steps[each.worker] for each in merged])
+    return Curve(None, first.measure, first.steps, means.tolist(), first.costs)
 
 
 @dataclass
