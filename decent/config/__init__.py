@@ -334,7 +334,7 @@ class Config(Strict, frozen=True):
     init: Literal["common", "own"] = "common"
     """Whether workers start from "common" parameters or from their "own"."""
     averaging: Averaging | None = None
-    """The method: "all" (continuous means), "gossip" in one bit, "local-sgd", "diloco", "once"
+    """The method: "all" (all-to-all), "gossip" in one bit, "local-sgd", "diloco", "once"
     (rare gossip and one final merge), or "pairs" of whole models. The default is "all", or "pairs"
     if you set a graph, a rate, or a pairwise schedule or dynamics."""
     defaulted: tuple[str, ...] = ()
