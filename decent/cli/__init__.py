@@ -12,7 +12,7 @@ from decent import __version__
 from decent.cli.dev import dev
 from decent.cli.experts import experts
 from decent.cli.finish import finish
-from decent.cli.group import CommandGroup
+from decent.cli.group import MainGroup
 from decent.cli.invite import invite
 from decent.cli.join import join
 from decent.cli.keygen import keygen
@@ -31,7 +31,7 @@ from decent.cli.topology import topology
 from decent.cli.worker import worker
 
 
-@click.group(cls=CommandGroup, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(cls=MainGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="decent")
 def main() -> None:
     """Train one model on machines that are not one cluster.
@@ -40,12 +40,16 @@ def main() -> None:
     from time to time. At the end, all models are merged into one.
 
     \b
-      decent launch digits -n 4    train an example with 4 workers on this machine
-      decent launch train.py       train with your own script
+      decent launch digits -n 4                    train an example here
+      decent launch --invite 2 train.py            let two more machines join
+      decent launch --invite 2 --private train.py  each keeps its own data
+      decent simulate -n 3 train.py                try it on simulated links
     """
 
 
-for command in (launch, invite, join, leave, finish, top, report, merge, simulate, sweep, plan):
-    main.add_command(command)
-for command in (tasks, topology, worker, relay, template, keygen, experts, dev):
-    main.add_command(command)
+main.add_section("Train", launch, top, finish, experts)
+main.add_section("Train with other people", invite, join, leave, relay)
+main.add_section("Train on your own machines", worker, template, keygen)
+main.add_section("Use the results", report, merge)
+main.add_section("Plan and simulate", plan, simulate, sweep, topology, tasks)
+main.add_section("Develop", dev)

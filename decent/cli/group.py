@@ -83,6 +83,25 @@ class CommandGroup(click.Group):
             _exit_interrupted(ctx)
 
 
+class MainGroup(CommandGroup):
+    """The group `decent`, whose help lists the commands under headings."""
+
+    sections: tuple[tuple[str, tuple[click.Command, ...]], ...] = ()
+
+    def add_section(self, heading: str, *commands: click.Command) -> None:
+        """Add `commands`, which the help lists under `heading`."""
+        self.sections += ((heading, commands),)
+        for command in commands:
+            self.add_command(command)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(map(len, self.commands))
+        for heading, commands in self.sections:
+            rows = [(f"{each.name:{width}}", each.short_help or "") for each in commands]
+            with formatter.section(heading):
+                formatter.write_dl(rows)
+
+
 def _show_warning(
     otherwise: Callable[..., None], message: Warning | str, kind: type[Warning], *more: Any
 ) -> None:

@@ -35,6 +35,10 @@ ONE_WORKER = (
 )
 LAUNCHER_ONLY = ("--hosts", "--rendezvous", "--engine", "-n", "--workers", "--until")
 """options with a value that are not passed on to `decent worker` on other machines"""
+FIRST_IN_HELP = (
+    *("--invite", "--private", "--wait", "--send", "-n", "--averaging", "--hosts", "--for"),
+    *("--resume", "-o", "--set", "--compare"),
+)
 
 
 class ScriptCommand(click.Command):
@@ -169,18 +173,17 @@ def launch(
     each GPU, or one worker.
 
     \b
-      decent launch
-      decent launch digits -n 4 --set topology.rate=0.1 --compare
       decent launch train.py --epochs 3
-      decent launch train.ipynb
-      decent launch trl sft --config sft.yaml
-      decent launch -n 4 --averaging gossip train.py
-      decent launch run.toml -m package.train --epochs 3
-      decent launch --resume runs/digits-20260101-120000
       decent launch --invite 3 --send photos train.py
       decent launch --invite 2 --private train.py --data ours/
+      decent launch -n 4 --averaging gossip train.py
       decent launch --hosts berlin:2,me@10.0.0.7:4 train.py
       decent launch --engine slurm -n 8 train.py
+      decent launch --resume runs/digits-20260101-120000
+      decent launch train.ipynb
+      decent launch trl sft --config sft.yaml
+      decent launch run.toml -m package.train --epochs 3
+      decent launch digits -n 4 --set topology.rate=0.1 --compare
     """
     with ctrl_c_deferred():  # Python may discard an interrupt inside an import
         from decent.system import fork_server
@@ -276,6 +279,10 @@ def launch(
     else:
         capacity.check_gpus(plan.config)
         ctx.exit(run.execute_plan(plan, start, own, first_worker=first_worker))
+
+
+_POSITIONS = {name: position for position, name in enumerate(FIRST_IN_HELP)}
+launch.params.sort(key=lambda each: _POSITIONS.get(each.opts[0], len(_POSITIONS)))
 
 
 def _print_dry_run(

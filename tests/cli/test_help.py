@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 
 from cli.conftest import decent
+from decent.cli import main
+from decent.cli.launch import FIRST_IN_HELP
 from decent.version import VERSION
 
 HEAVY = {"torch", "sklearn", "zmq", "networkx", "numpy", "rich", "msgspec", "cvxpy", "scipy"}
@@ -38,5 +41,18 @@ def test_version() -> None:
 def test_the_commands_are_listed() -> None:
     text = decent("-h").stdout
     assert text.startswith("Usage: decent")
-    for name in ("launch", "simulate", "topology", "merge", "tasks"):
-        assert f"  {name} " in text
+    for name in main.commands:
+        assert len(re.findall(rf"(?m)^  {name} +[A-Z]", text)) == 1
+    assert re.search(r"\nTrain with other people:\n  invite ", text)
+    assert max(map(len, text.splitlines())) <= 80
+
+
+def test_the_first_examples_show_the_main_uses() -> None:
+    text = decent("-h").stdout
+    for words in ("launch --invite", "--private", "simulate -n 3 train.py"):
+        assert words in text
+
+
+def test_launch_lists_the_common_options_first() -> None:
+    listed = re.findall(r"(?m)^  (-[-\w]+)", decent("launch", "-h").stdout)
+    assert listed[: len(FIRST_IN_HELP)] == [*FIRST_IN_HELP]
