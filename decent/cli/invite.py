@@ -337,8 +337,8 @@ def _print_files(offer: OfferedRun, data: OutgoingFiles, arguments: Sequence[str
         needed = outermost_paths(unsent)
         words = [word for path in needed[:MOST_NAMES] for word in ("--send", path)]
         lines.append(f"Others do not receive {_list_names(needed)}.")
-        named = "--send FILE" if offer.is_private else make_printable(shell.quote(*words))
-        lines.append(f"  To send what they need, add: {named}")
+        if not offer.is_private:
+            lines.append(f"  To send what they need, add: {make_printable(shell.quote(*words))}")
     if offer.keeps_arguments and not arguments:
         lines.append("Others do not receive the script's arguments, without --send-arguments.")
     for path in paths:

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from decent.cli.invite import outermost_paths
+from decent.cli.invite import _print_files, outermost_paths
+from decent.launcher.friends.data import OutgoingFiles
+from decent.launcher.friends.invitation import OfferedRun
+from decent.launcher.friends.requirements import RequiredDataPath, Requirements
 
 
 @pytest.mark.parametrize(
@@ -17,3 +20,14 @@ from decent.cli.invite import outermost_paths
 )
 def test_a_file_is_not_named_next_to_its_folder(opened: list[str], advised: list[str]) -> None:
     assert outermost_paths(opened) == advised
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_only_a_run_with_shared_data_advises_to_send_them(
+    capsys: pytest.CaptureFixture[str], is_private: bool
+) -> None:
+    needs = Requirements(data=[RequiredDataPath("lab_a.npz")])
+    _print_files(OfferedRun(requirements=needs, is_private=is_private), OutgoingFiles([], []), [])
+    said = capsys.readouterr().err
+    assert "Others do not receive lab_a.npz." in said
+    assert ("--send" in said) != is_private
