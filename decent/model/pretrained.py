@@ -1,9 +1,15 @@
-"""Let `from_pretrained` of transformers or diffusers open a model that decent has saved."""
+"""Let `from_pretrained` of transformers or diffusers open a model that decent has saved.
+
+`pipeline` also needs the model's tokenizer or processor. A model does not refer to these, so they
+are looked for among the objects of this process. In doubt, none is saved.
+"""
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +17,13 @@ from torch import nn
 
 from decent.errors import describe_exception
 from decent.files.worker_log import say
+from decent.model.row_names import is_from
+
+TOKENIZER = "PreTrainedTokenizerBase"
+PROCESSORS = "ProcessorMixin", "ImageProcessingMixin", "FeatureExtractionMixin", TOKENIZER
+"""the base classes of all that prepares inputs in transformers"""
+MIN_USED_ROWS = 0.95
+"""the share of an embedding's rows that its tokenizer has tokens for; the rest is padding"""
 
 
 def save_as_pretrained(folder: Path, model: nn.Module, weights: Path) -> None:
@@ -42,3 +55,69 @@ def save_as_pretrained(folder: Path, model: nn.Module, weights: Path) -> None:
         os.link(weights, target)
     except OSError:  # this file system has no links
         shutil.copyfile(weights, target)
+    if "PreTrainedModel" in kinds:
+        try:
+            for processor in _find_processors(inner):
+                processor.save_pretrained(folder)
+        except Exception as error:
+            say(f"{folder} has no tokenizer or processor: {describe_exception(error)}")
+
+
+def _find_processors(model: Any) -> list[Any]:
+    """Return the tokenizer and processors of `model`. Those of its Trainer come last, and count."""
+    gc.collect()
+    objects = gc.get_objects()
+    examples = {type(each): each for each in objects}
+
+    def instances(name: str) -> list[Any]:
+        kinds = {kind for kind, each in examples.items() if is_from(each, "transformers", name)}
+        return [each for each in objects if type(each) in kinds]
+
+    trainers = [each for each in instances("Trainer") if model in each.model.modules()]
+    given = [each.processing_class for each in trainers if each.processing_class is not None]
+    name = model.name_or_path
+    has_others = any(each.name_or_path not in ("", name) for each in instances("PreTrainedModel"))
+    found = []
+    for kind in PROCESSORS:
+        fitting = [each for each in instances(kind) if _fits(each, model, has_others)]
+        if len({*map(_content, fitting)}) > 1:
+            return given
+        found += fitting[:1]
+    if not given and not instances(TOKENIZER):
+        found += _tokenizer_by_name(model)
+    return found + given
+
+
+def _fits(processor: Any, model: Any, has_others: bool) -> bool:
+    """Return whether `processor` can be that of `model`. With other models, it needs its name."""
+    tokenizer = getattr(processor, "tokenizer", processor)
+    if has_others and getattr(tokenizer, "name_or_path", None) != model.name_or_path:
+        return False
+    if not is_from(tokenizer, "transformers", TOKENIZER):
+        return model.main_input_name in processor.model_input_names
+    rows = _vocabulary_size(model)
+    return MIN_USED_ROWS * rows <= len(tokenizer) <= rows
+
+
+def _content(processor: Any) -> str:
+    if is_from(processor, "transformers", TOKENIZER):
+        return repr((sorted(processor.get_vocab().items()), processor.chat_template))
+    return str(processor.to_json_string())
+
+
+def _tokenizer_by_name(model: Any) -> list[Any]:
+    """Return the tokenizer next to the pretrained weights, if no token can have been added."""
+    from transformers import AutoTokenizer
+
+    with suppress(Exception):  # it has no tokens, or their files are not on this machine
+        # Since transformers 5, loaded weights have this mark; a configuration alone gives none.
+        if model.get_input_embeddings().weight._is_hf_initialized:
+            options = {"local_files_only": True, "trust_remote_code": False}
+            tokenizer = AutoTokenizer.from_pretrained(model.name_or_path, **options)
+            if len(tokenizer) == _vocabulary_size(model):
+                return [tokenizer]
+    return []
+
+
+def _vocabulary_size(model: Any) -> int:
+    return getattr(model.config.get_text_config(), "vocab_size", None) or 0
