@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from launcher.conftest import job as job
+from launcher.jobs import Job, config
 from PIL import Image
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import (
@@ -122,3 +124,27 @@ def test_an_image_model_gets_its_processor_and_no_tokenizer(tmp_path: Path) -> N
     assert not (tmp_path / "pretrained/tokenizer.json").exists()
     classify = pipeline("image-classification", str(tmp_path / "pretrained"))
     assert classify(Image.new("RGB", (20, 20)))
+
+
+TRAINS = """
+import sys
+from transformers import AutoTokenizer, GPT2LMHeadModel, Trainer, TrainingArguments
+
+model = GPT2LMHeadModel.from_pretrained(sys.argv[1])
+tokenizer = AutoTokenizer.from_pretrained(sys.argv[1])
+tokenizer.add_special_tokens({"pad_token": "<pad>"})
+model.resize_token_embeddings(len(tokenizer), mean_resizing=False)
+rows = [{"input_ids": [k, k + 1], "labels": [k, k + 1]} for k in range(32)]
+arguments = TrainingArguments(sys.argv[1] + "-out", max_steps=4, report_to=[], use_cpu=True)
+Trainer(model, arguments, train_dataset=rows, processing_class=tokenizer).train()
+"""
+
+
+@pytest.mark.real
+@pytest.mark.usefixtures("preloaded")
+def test_a_run_leaves_a_folder_for_pipeline(job: Job, tmp_path: Path) -> None:
+    loaded(tmp_path / "source")
+    job.run(config(2), TRAINS, [str(tmp_path / "source")])
+    generate: Any = pipeline("text-generation", str(job.folder / "run/pretrained"))
+    assert generate.tokenizer.pad_token_id == WORDS
+    assert generate("w1", max_new_tokens=2)
