@@ -226,7 +226,7 @@ class LiveView:
         rows = max(self._console.height - SPARE_LINES - len(bars), 1)
         elapsed = format_duration(self._clock() - self._start_s)
         title = Text.assemble((self.title, "bold"), (f" · {elapsed}", "dim"))
-        if not statuses:  # it is not known yet which workers run here
+        if not (statuses or self._machines):  # it is not known yet which workers there are
             return Group(*bars, "", title, "", Text(self.note or "starting", "dim"))
         table = self._overview if self.is_plain else self._details
         return Group(*bars, "", title, "", *table(statuses, rows))
