@@ -53,7 +53,7 @@ def test_a_figure_has_a_line_for_each_run(results: list[decent.Result]) -> None:
     assert ["one final merge" in each.get_text() for each in legend.get_texts()] == [False, True]
     drawn = [[*line.get_ydata()] for line in figure.axes[0].lines]
     assert all(each.curves["merged_accuracy"].values in drawn for each in results)
-    with pytest.raises(InputError, match="did you mean merged_accuracy"):
+    with pytest.raises(InputError, match="Did you mean merged_accuracy"):
         results[0].plot(y="merged_acuracy")
 
 
