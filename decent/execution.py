@@ -193,7 +193,7 @@ def run(
         engine = plan.engine
     elif config is None and out is None and not arguments:
         plan = plan_to_resume(Path(resume), settings if real else words)
-        engine = launcher.launch if real else simulation.simulate
+        engine = plan.engine if real else simulation.simulate
         engine = partial(engine, resume=_prepare_resuming(plan, words, real, workers))
     else:
         raise ConfigError(

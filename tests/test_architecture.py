@@ -34,6 +34,7 @@ LAYERS = [
     {"tasks"},
     {"simulation"},
     {"integrations", "launcher", "observe"},
+    {"result"},
     {"execution", "experts"},
     {"plan", "sweep"},
     {"dev"},

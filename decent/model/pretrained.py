@@ -9,7 +9,6 @@ from __future__ import annotations
 import gc
 import os
 import shutil
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -83,8 +82,6 @@ def _find_processors(model: Any) -> list[Any]:
         if len({*map(_content, fitting)}) > 1:
             return given
         found += fitting[:1]
-    if not given and not instances(TOKENIZER):
-        found += _tokenizer_by_name(model)
     return found + given
 
 
@@ -103,20 +100,6 @@ def _content(processor: Any) -> str:
     if is_from(processor, "transformers", TOKENIZER):
         return repr((sorted(processor.get_vocab().items()), processor.chat_template))
     return str(processor.to_json_string())
-
-
-def _tokenizer_by_name(model: Any) -> list[Any]:
-    """Return the tokenizer next to the pretrained weights, if no token can have been added."""
-    from transformers import AutoTokenizer
-
-    with suppress(Exception):  # it has no tokens, or their files are not on this machine
-        # Since transformers 5, loaded weights have this mark; a configuration alone gives none.
-        if model.get_input_embeddings().weight._is_hf_initialized:
-            options = {"local_files_only": True, "trust_remote_code": False}
-            tokenizer = AutoTokenizer.from_pretrained(model.name_or_path, **options)
-            if len(tokenizer) == _vocabulary_size(model):
-                return [tokenizer]
-    return []
 
 
 def _vocabulary_size(model: Any) -> int:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Callable
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +13,6 @@ from launcher.jobs import Job, config
 from PIL import Image
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import (
-    AutoConfig,
     AutoTokenizer,
     GPT2Config,
     GPT2LMHeadModel,
@@ -30,7 +28,6 @@ from transformers import (
 from decent.learning.result import save_merged_model
 
 WORDS = 64
-MARKS_LOADED_WEIGHTS = not version("transformers").startswith("4.")
 Script = Callable[[Path], tuple[Any, ...]]
 """returns its model, and then the other objects that it still has"""
 
@@ -53,8 +50,8 @@ def gpt(rows: int = WORDS) -> Any:
     return GPT2LMHeadModel(GPT2Config(vocab_size=rows, bos_token_id=0, eos_token_id=0, **sizes))
 
 
-def loaded(folder: Path, rows: int = WORDS, letter: str = "w") -> Any:
-    gpt(rows).save_pretrained(folder)
+def loaded(folder: Path, letter: str = "w") -> Any:
+    gpt().save_pretrained(folder)
     words(letter).save_pretrained(folder)
     return GPT2LMHeadModel.from_pretrained(folder)
 
@@ -72,11 +69,6 @@ def extended(folder: Path) -> tuple[Any, ...]:
     return model, tokenizer
 
 
-def from_configuration(folder: Path) -> tuple[Any, ...]:
-    loaded(folder)
-    return (GPT2LMHeadModel(AutoConfig.from_pretrained(folder)),)
-
-
 def with_teacher(folder: Path, *names: str) -> tuple[Any, ...]:
     both = loaded(folder / "student"), loaded(folder / "teacher", letter="t")
     return *both, *(AutoTokenizer.from_pretrained(folder / name) for name in names)
@@ -90,10 +82,8 @@ SCRIPTS: dict[str, tuple[Script, str | None]] = {
     "two tokenizers": (lambda at: (gpt(), words(), words("x")), None),
     "too many tokens": (lambda at: (gpt(), words(size=WORDS + 1)), None),
     "too few tokens": (lambda at: (gpt(), words(size=WORDS // 2)), None),
-    "by name": (lambda at: (loaded(at),), "w63" if MARKS_LOADED_WEIGHTS else None),
-    "by name, with room for added tokens": (lambda at: (loaded(at, WORDS + 2),), None),
+    "by name, without a tokenizer": (lambda at: (loaded(at),), None),
     "by name, with another tokenizer": (lambda at: (loaded(at), words("x")), "x63"),
-    "only the configuration by name": (from_configuration, None),
     "added tokens": (extended, "new"),
     "added tokens, tokenizer dropped": (lambda at: extended(at)[:1], None),
     "teacher": (lambda at: with_teacher(at, "teacher", "student"), "w63"),
