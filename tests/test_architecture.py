@@ -57,7 +57,7 @@ RANK = {name: rank for rank, layer in enumerate(LAYERS) for name in layer}
 
 TORCH = {
     *("model", "learning", "merge_files", "tasks", "runtime", "simulation"),
-    *("experts", "integrations", "plan", "dev"),
+    *("experts", "integrations", "plan", "dev", "result"),
 }
 BELOW_TORCH = ["topology", "schedule", "dynamics", "merge", "worker", "transport", "config"]
 
@@ -175,7 +175,7 @@ def test_no_module_imports_itself_through_others() -> None:
         ("networkx", {"topology"}),
         ("scipy", {"topology", "simulation", "merge_files"}),
         ("cvxpy", {"topology"}),
-        ("matplotlib", {"observe", "experts"}),
+        ("matplotlib", {"observe", "experts", "result"}),
         ("xxhash", {"files", "worker", "experts"}),
         ("pickle", set()),
         ("cloudpickle", {"config", "runtime"}),
