@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ast import PyCF_ALLOW_TOP_LEVEL_AWAIT
+import ast
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -48,18 +48,40 @@ FRAMEWORKS = {
 
 
 def names_used_with_decent(world: World) -> set[str]:
-    """Return all global names and attributes in the user's code; empty unless it imports decent."""
+    """Return all global names and attributes in the user's code; empty unless it imports decent.
+
+    An import for `decent.log` does not count, so that this changes nothing about the training.
+    """
     files = {*find_modules(world.config).values()}
     if world.config.script.file is not None:
         files.add(Path(world.config.script.file))
-    names = set[str]().union(*map(names_used_in_file, files))
-    return names if any(name.partition(".")[0] == "decent" for name in names) else set()
+    if not any(map(_uses_more_than_log, files)):
+        return set()
+    return set[str]().union(*map(names_used_in_file, files))
+
+
+def _uses_more_than_log(file: Path) -> bool:
+    nodes: list[ast.AST] = []
+    with suppress(OSError):
+        for source in python_sources(file.read_bytes(), file.name):
+            with suppress(SyntaxError, ValueError):
+                nodes += ast.walk(ast.parse(source))
+    imports = [name for each in nodes if isinstance(each, ast.Import) for name in each.names]
+    aliases = {"decent", *(each.asname for each in imports if each.name == "decent")}
+    logs = {each.value for each in nodes if isinstance(each, ast.Attribute) and each.attr == "log"}
+    taken = {each.name for each in imports}
+    for each in nodes:
+        if isinstance(each, ast.ImportFrom):
+            taken |= {f"{each.module}.{name.name}" for name in each.names}
+        elif isinstance(each, ast.Name) and each.id in aliases and each not in logs:
+            return True
+    return any(name.startswith("decent.") for name in taken - {"decent.log"})
 
 
 def names_used_in_file(file: Path) -> set[str]:
     """Return the global names, attributes and modules that the code of a file uses."""
     left = []
-    flags = PyCF_ALLOW_TOP_LEVEL_AWAIT
+    flags = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
     with suppress(OSError):
         for source in python_sources(file.read_bytes(), file.name):
             with suppress(SyntaxError, ValueError):
