@@ -127,6 +127,10 @@ class ScheduleError(InputError):
     """A communication schedule cannot be built, or plans an invalid exchange."""
 
 
+class UnknownLength(ScheduleError):
+    """A schedule depends on the progress of a training whose number of steps is not known."""
+
+
 class DynamicsError(InputError):
     """The equations of a training method are invalid, or have impossible constants."""
 

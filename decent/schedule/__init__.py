@@ -18,7 +18,7 @@ from decent.schedule.base import (
     takes_means,
     with_means,
 )
-from decent.schedule.intensity import Modulated, Window
+from decent.schedule.intensity import Modulated, Window, may_need_plan
 from decent.schedule.kinds import (
     Continuous,
     Everyone,
@@ -52,6 +52,7 @@ __all__ = [
     "get",
     "in_blocks",
     "is_own",
+    "may_need_plan",
     "stream",
     "takes_means",
     "with_means",

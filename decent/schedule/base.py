@@ -17,6 +17,7 @@ import hashlib
 import math
 from array import array
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from types import SimpleNamespace
@@ -25,7 +26,7 @@ from typing import Any, Protocol, cast, runtime_checkable
 import numpy as np
 from numpy.typing import NDArray
 
-from decent.errors import ScheduleError
+from decent.errors import ScheduleError, UnknownLength
 from decent.inputs import finder
 from decent.schedule.readings import Neighbour, Readings, before_training
 from decent.topology import Topology
@@ -48,6 +49,10 @@ SCHEDULES = {
 MODULATED = "decent.schedule.intensity:Modulated"
 MAX_REPEATS = 100_000
 """contacts at one local time after which a schedule counts as stuck"""
+GIVE_STEPS = (
+    "add --set steps=N with the optimizer steps of the whole training (with --private, of the site "
+    "that makes the most)"
+)
 
 
 def stream(seed: int, *names: str | int) -> np.random.Generator:
@@ -154,12 +159,11 @@ class View:
     def progress(self) -> float:
         """The fraction of the planned steps that is done. Raises ScheduleError without a plan."""
         self.moment.seen = True
-        if self.clocks and self.steps:
+        if self.steps and (self.clocks or self.moment.progress is None):
             return min(1.0, self.time / self.steps)
         if self.moment.progress is None:
             message = "this schedule depends on progress, but the number of steps is not known"
-            remedy = "pass steps=… to Gossip, or choose a schedule that does not need it"
-            raise ScheduleError(message, remedy=remedy)
+            raise UnknownLength(message, remedy=GIVE_STEPS)
         return self.moment.progress
 
     @property
@@ -317,24 +321,41 @@ class Agenda:
     """Runs a worker's schedule: validates the exchanges it yields, and reports those due.
 
     `means` tells whether the caller can compute means over all workers. If not, a schedule that
-    yields EVERYONE is refused.
+    yields EVERYONE is refused. An agenda that `waits` has no contacts before `begin`.
     """
 
-    def __init__(self, schedule: Schedule, view: View, means: bool = False) -> None:
+    def __init__(
+        self, schedule: Schedule, view: View, means: bool = False, waits: bool = False
+    ) -> None:
+        self.is_waiting = True
+        self.planned = 0
+        """the steps that `begin` was given"""
+        self._schedule = schedule
         self._view = view
         self._means = means
         self._name = getattr(schedule, "name", type(schedule).__name__)
-        contacts = schedule.contacts(view)
-        if not isinstance(contacts, Iterable):
-            message = f"schedule {self._name} returned {contacts!r}, which is not iterable"
-            raise ScheduleError(message, remedy="yield a pair (time, peer) for each contact")
-        self._contacts = iter(contacts)
         self._repeats = 0
         self._unseen = 0  # how often the schedule was resumed before it looked at the moment
         self._log = array("d")  # pairs of time and progress at each later resumption
         self._suspended: list[list[int]] = [[0]]  # [index in the log, suspended peers from then on]
-        self.next_time = -math.inf
+        self.next_time = math.inf
         self._peer: int | None = None
+        if not waits:
+            self.begin()
+
+    def begin(self, steps: int = 0) -> None:
+        """Start the schedule. `steps` replaces the view's planned steps, unless it is 0."""
+        self.is_waiting = False
+        self.planned = steps
+        self._view = replace(self._view, steps=steps or self._view.steps)
+        self.moment.time = 0.0
+        self.moment.progress = None
+        contacts = self._schedule.contacts(self._view)
+        if not isinstance(contacts, Iterable):
+            message = f"schedule {self._name} returned {contacts!r}, which is not iterable"
+            raise ScheduleError(message, remedy="yield a pair (time, peer) for each contact")
+        self._contacts = iter(contacts)
+        self.next_time = -math.inf
         self._advance_schedule()
 
     @property
@@ -377,9 +398,13 @@ class Agenda:
         A generator cannot be copied, but it can be run again with what it has seen. If it never
         looks, a number is enough. An iterator with a `state_dict` stores its own state.
         """
+        if self.is_waiting:
+            return {"is_waiting": True}
         if hasattr(self._contacts, "state_dict"):
-            return {"own": self._contacts.state_dict(), "next": [self.next_time, self._peer]}
+            own = self._contacts.state_dict()
+            return {"planned": self.planned, "own": own, "next": [self.next_time, self._peer]}
         return {
+            "planned": self.planned,
             "made": self._unseen,
             "moments": np.array(self._log),
             "suspended": self._suspended,
@@ -388,6 +413,12 @@ class Agenda:
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Restore a new agenda from a checkpoint's `state`, replaying the schedule if necessary."""
+        if "is_waiting" in state:
+            return
+        if self.is_waiting:
+            logged = bytes(state.get("readings", b""))  # an iterator with its own state has none
+            with self.moment.readings.replaying(logged) if logged else nullcontext():
+                self.begin(state.get("planned", 0))
         if "own" in state:
             self._contacts.load_state_dict(state["own"])  # type: ignore[attr-defined]
             self.next_time, self._peer = state["next"]

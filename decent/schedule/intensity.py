@@ -34,6 +34,7 @@ from decent.schedule.base import (
     Workers,
     get,
     in_blocks,
+    is_own,
     takes_means,
 )
 
@@ -94,7 +95,7 @@ class Modulated:
         """Return the clock that speeds up or slows down the base schedule by the intensity."""
         if callable(self.intensity):
             return AdaptiveClock()
-        if view.steps is None:
+        if view.steps is None and len(self.intensity) > 1:
             view.progress  # noqa: B018 - raises the error for a missing number of steps
         since, rates = np.array(self.intensity).T
         return Clock(since * (view.steps or 0), rates)
@@ -138,6 +139,11 @@ class Modulated:
                 time = math.floor(time) + 1.0
             time += max(0.0, ahead)
             yield time, peer
+
+
+def may_need_plan(schedule: Schedule) -> bool:
+    """Return whether `schedule` may depend on the length of the training."""
+    return isinstance(schedule, Modulated) or is_own(schedule)
 
 
 def _batches_with_finite_times(

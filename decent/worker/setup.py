@@ -28,6 +28,8 @@ class RunSettings:
     seed: int = 0
     steps: int | None = None
     """the planned number of local steps, if it is known"""
+    awaits_plan: bool = False
+    """whether the schedule begins only with `Worker.plan`"""
     limits: Limits = field(default_factory=Limits)
     codec: Codec = field(default_factory=Codec)
     """encodes the exchanges"""

@@ -92,6 +92,7 @@ class Worker:
         self.deferred = context.deferred
         self._heals = settings.heals
         self._turn = 0
+        self._joined_at = -1.0  # the local time at which it has taken a peer's model
         self.has_skipped_download = False
 
         system = system_on(self.dynamics, topology, settings.codec.mixed_share)
@@ -131,7 +132,8 @@ class Worker:
         if is_own(schedule):
             context.history = ContactHistory(self.slots.array[0])
             view = replace(view, worker=self.me)
-        agenda = Agenda(Never() if isinstance(schedule, Continuous) else schedule, view, means=True)
+        contacts = Never() if isinstance(schedule, Continuous) else schedule
+        agenda = Agenda(contacts, view, means=True, waits=settings.awaits_plan)
         if context.history:
             observer = Observer(self.me, graph, self.peers, self.run_progress, context.history)
             view.moment.readings.source = observer.read
@@ -284,6 +286,8 @@ class Worker:
     @property
     def progress(self) -> float | None:
         """The fraction of the planned steps that is done, or None without a plan."""
+        if self.agenda.planned:
+            return min(1.0, self.run_progress.step / self.agenda.planned)
         if not self.steps:
             return None
         return min(1.0, self.run_progress.step * self.run_progress.pace / self.steps)
@@ -333,6 +337,16 @@ class Worker:
     def measured_step(self) -> AbstractContextManager[object]:
         """Return a context for a local step in this process, so that the ledger measures it."""
         return self.context.instrument.measured_step()
+
+    def plan(self, steps: int) -> None:
+        """Begin a schedule that has waited for the length of the training: its steps, or ticks."""
+        if self.agenda.is_waiting:
+            self.agenda.begin(steps)
+            self._skip_earlier_contacts()
+
+    def _skip_earlier_contacts(self) -> None:
+        for _ in self.agenda.due(self._joined_at, self.progress):
+            pass  # they were due before this worker came
 
     def tell_values(self, values: Mapping[str, float]) -> None:
         """Give a user's schedule the numbers of a step, before `advance` counts that step."""
@@ -626,8 +640,8 @@ class Worker:
         self.momentum.meter.start(time)
         if self.context.history:
             self.context.history.begin()
-        for _ in self.agenda.due(time, self.progress):
-            pass  # contacts that were due before this worker came
+        self._joined_at = time
+        self._skip_earlier_contacts()
         self.means.rejoin_after_restart(up_to_date=True)
         self._report_restart()
 

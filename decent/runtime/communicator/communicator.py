@@ -238,6 +238,8 @@ class Communicator:
             case commands.Close():
                 self._close_at_s = self.now() + LINGER_S
 
+            case commands.Plan(steps):
+                worker.plan(steps)
             case commands.Progress(training, at_once):
                 worker.run_progress.training = training
                 if at_once:

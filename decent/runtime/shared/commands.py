@@ -33,6 +33,12 @@ class StepValues(_Command, tag="values"):
     values: dict[str, float]
 
 
+class Plan(_Command, tag="plan"):
+    """The length of the training, for a schedule that waits for it; 0 if it is not known."""
+
+    steps: int
+
+
 class TakeCheckpoint(_Command, tag="cut"):
     """Answered by `Checkpoint`."""
 
@@ -156,6 +162,7 @@ Command = (
     Begin
     | Wake
     | StepValues
+    | Plan
     | TakeCheckpoint
     | Finish
     | Leave
