@@ -12,12 +12,42 @@ from decent.version import VERSION
 
 __version__ = VERSION
 
+__all__ = [
+    "Config",
+    "ConfigError",
+    "DecentError",
+    "Gossip",
+    "InputError",
+    "PeerError",
+    "Result",
+    "RuntimeFault",
+    "Schedule",
+    "Task",
+    "Topology",
+    "View",
+    "dirichlet_split",
+    "first",
+    "log",
+    "run",
+    "run_sweep",
+    "shard",
+    "world",
+]
+
 _HOMES = {
     "Gossip": "decent.runtime.training_process.gossip",
     "Config": "decent.config",
     "Topology": "decent.topology",
     "View": "decent.schedule",
+    "Schedule": "decent.schedule",
+    "Task": "decent.learning.task",
+    "Result": "decent.result",
     "DecentError": "decent.errors",
+    "InputError": "decent.errors",
+    "ConfigError": "decent.errors",
+    "RuntimeFault": "decent.errors",
+    "PeerError": "decent.errors",
+    "log": "decent.runtime.shared.script_log",
     "run": "decent.execution",
     "run_sweep": "decent.sweep.call",
     "world": "decent.runtime.world:here",
@@ -28,17 +58,20 @@ _HOMES = {
 """where each name is, and what it is called there if otherwise"""
 
 if TYPE_CHECKING:
-    from decent.config import Config as Config
-    from decent.errors import DecentError as DecentError
-    from decent.execution import run as run
-    from decent.learning.shards import dirichlet_split as dirichlet_split
-    from decent.runtime.training_process.gossip import Gossip as Gossip
-    from decent.runtime.training_process.preparing import first as first
-    from decent.runtime.training_process.sharding import shard as shard
-    from decent.runtime.world import here as here
-    from decent.schedule import View as View
-    from decent.sweep.call import run_sweep as run_sweep
-    from decent.topology import Topology as Topology
+    from decent.config import Config
+    from decent.errors import ConfigError, DecentError, InputError, PeerError, RuntimeFault
+    from decent.execution import run
+    from decent.learning.shards import dirichlet_split
+    from decent.learning.task import Task
+    from decent.result import Result
+    from decent.runtime.shared.script_log import log
+    from decent.runtime.training_process.gossip import Gossip
+    from decent.runtime.training_process.preparing import first
+    from decent.runtime.training_process.sharding import shard
+    from decent.runtime.world import here
+    from decent.schedule import Schedule, View
+    from decent.sweep.call import run_sweep
+    from decent.topology import Topology
 
     world = here
 
@@ -51,4 +84,4 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    return sorted([*_HOMES, "__version__"])
+    return sorted([*__all__, "__version__"])

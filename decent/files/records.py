@@ -269,6 +269,8 @@ class WorkerResult(TypedDict, total=False):
     metrics: dict[str, float]
     measured_at: dict[str, int | None]
     merged: dict[str, float]
+    merged_at: dict[str, int]
+    """the steps of those that were last logged before the last step"""
     merged_among: list[int]
     """ids of the merged workers; empty before the merge"""
     left_to: list[int]

@@ -16,8 +16,8 @@ from decent.files.run_folder import RunFolder
 from decent.launcher.supervisor import launch
 
 NO_METRIC = (
-    "nothing is compared, because no metric of the merged model was logged. Call gossip.log() "
-    "after the merge, or let the Trainer evaluate at the end"
+    "nothing is compared, because no metric of the merged model was logged. Call model.eval() "
+    "and decent.log(accuracy=…) after the last step, or let the Trainer evaluate at the end"
 )
 
 

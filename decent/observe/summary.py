@@ -472,6 +472,12 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
             found.append(f"worker {each['id']} trained {steps} steps, but {planned} were planned")
         if each.get("first_batch"):
             readers.setdefault(each["first_batch"], []).append(each["id"])
+    for each in survivors[:1]:
+        for name, step in each.get("merged_at", {}).items():
+            found.append(
+                f"the merged model's {name} was last logged at step {step} of {each['steps']}. "
+                "Test it again after the last step"
+            )
     for ids in readers.values():
         if len(ids) > 1:
             found.append(

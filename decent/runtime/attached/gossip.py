@@ -19,6 +19,7 @@ from decent.runtime.training_process.session import PeerSession
 from decent.runtime.training_process.site import Site
 from decent.runtime.training_process.storable import restore_random_states
 from decent.runtime.world import World
+from decent.schedule import may_need_plan
 from decent.worker.parts.positions import PeerProgress
 from decent.worker.wire.messages import Job, Part, PartStage, Slices
 
@@ -55,6 +56,8 @@ class AttachedGossip(Gossip):
         world = replace(world, config=config, first_step=first_step, is_attached=True)
         super().__init__(model, optimizers, steps=planned, world=world)
         self._state.progress.follows = True
+        self.recorder = self._state.recorder
+        self.may_need_plan = may_need_plan(self._state.settings.method.schedule)
 
     def _restore_checkpoint(self) -> None:
         super()._restore_checkpoint()

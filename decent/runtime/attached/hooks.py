@@ -24,6 +24,7 @@ from decent.runtime.attached import main_process
 from decent.runtime.attached.catching_up.past import observe_reads
 from decent.runtime.attached.script import ScriptObserver
 from decent.runtime.attached.step_size import note_overflow
+from decent.runtime.shared import script_log
 from decent.runtime.shared.patching import replace_attribute, wrap_attribute
 from decent.runtime.world import here
 
@@ -54,6 +55,7 @@ def install_hooks(script: ScriptObserver) -> None:
     _observe_optimizers(script)
     _observe_losses(script)
     _observe_models(script)
+    script_log.receiver = script.on_log
     observe_reads(script.past.on_read)
     _observe_caught_errors(script)
     _compile_for_any_batch_size(script)

@@ -87,6 +87,11 @@ class ModelSyncPoints:
         """True while the model holds the workers' common parameters, until the next step."""
         return self.common_values is not None
 
+    def is_common_model_intact(self) -> bool:
+        """Return whether the script has the common model, and has not changed it."""
+        values = self.common_values
+        return values is not None and not self.has_missed_mean and not values.distance()
+
     @property
     def has_missed_mean(self) -> bool:
         """True if the script has only this worker's model, which may be far from the others."""
@@ -166,7 +171,7 @@ class ModelSyncPoints:
             self._saved_at = self._step
         credit_s = CREDIT_S + CREDIT_SHARE * (start_s - self._began_s)
         has_credit = self._spent_s < (credit_s if is_likely else PASS_SHARE * credit_s)
-        has_credit |= saves and self._common.limits.sites is not None
+        has_credit |= is_likely and self._common.limits.sites is not None
         has_credit |= is_likely and not (saves or self._common.keeps_common_model)  # a test
         if self.has_common_model or not (has_credit or is_rare):
             return

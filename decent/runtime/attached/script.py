@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
@@ -53,6 +53,7 @@ from decent.runtime.training_process.first_batch import (
     is_capturing_cuda_graph,
     refuse_step_in_cuda_graph,
 )
+from decent.runtime.training_process.lifecycle import recorder
 from decent.runtime.training_process.preparing import has_worker_ended
 from decent.runtime.world import World, here
 from decent.worker.parts.speedup import Gain
@@ -125,6 +126,7 @@ class ScriptObserver:
         self._hurries = False  # in that step
         self._unscaled: Tensor | None = None  # the loss that a GradScaler has multiplied
         self._is_in_backward = False
+        self._is_after_test = False  # from the model's `eval()` until the script trains again
         self._depth = 0  # of calls into decent, which are not the script's
         self._thread: threading.Thread | None = None  # that trains; None before the first step
         self._modules: list[ref[nn.Module]] = []  # of the latest training, until they are freed
@@ -395,6 +397,7 @@ class ScriptObserver:
         if training is None or optimizer not in training.optimizers:
             return
         self.steps_made += 1
+        self._is_after_test = False
         with self._in_decent_code():
             if self._stepped and optimizer not in self._stepped:
                 self._stepped.append(optimizer)
@@ -444,6 +447,7 @@ class ScriptObserver:
         """Measure `loss`, and call `backward` with the factor for its gradients."""
         if self._is_in_backward or not self._observes_process or is_capturing_cuda_graph():
             return backward(1.0)
+        self._is_after_test = False
         training = self.training
         has_no_optimizer = training is None or self._own_steps.optimizer in training.optimizers
         factor = self._measure_loss(loss if self._unscaled is None else self._unscaled)
@@ -536,6 +540,8 @@ class ScriptObserver:
         training = self.training
         if saves and any(each() is module for each in self._modules):
             self.compare_with_merged()
+        if training is None and not (saves or self._depth):
+            self._is_after_test = True
         if training is None or not self._is_call_from_script:
             return
         is_first_save = saves and not training.is_saved and training.model.has_part(module)
@@ -544,8 +550,30 @@ class ScriptObserver:
                 self.past.on_save()
             else:
                 self._record.on_test()
+                self._is_after_test = True
             with self._in_decent_code():
                 training.load_averaged_model(saves)
+
+    def on_log(self, metrics: Mapping[str, Any]) -> None:
+        """Record what the script gives to `decent.log`, unless it only passes through this step."""
+        training = self.training
+        if self.has_own_gossip:
+            recorder.receive(metrics)
+            return
+        is_on_batch = self.past.is_on_batch if self.steps_made else bool(self.loaders.in_use)
+        is_test = self._is_after_test and not is_on_batch
+        if training is not None:
+            if self.is_catching_up or (training.is_over and not is_test):
+                return
+            if any(training.mode) and any(map(training.gossip.recorder.is_due, metrics)):
+                is_test = False  # a loop without a loader logs its loss before the step
+        numbers = self.past.numbers
+        self.past.numbers = None  # decent's own reads say nothing about the script's sums
+        try:
+            is_common = is_test and (training is None or training.has_common_model())
+            recorder.receive(metrics, is_test, is_common)
+        finally:
+            self.past.numbers = numbers
 
     def compare_with_merged(self) -> None:
         """Tell the launcher how far the script has changed its weights since they were merged."""

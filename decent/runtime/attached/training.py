@@ -45,6 +45,7 @@ from decent.runtime.attached.own_steps import ScriptOptimizer
 from decent.runtime.attached.restores import RestoreDetector, Restores
 from decent.runtime.attached.step_size import GradientNorm, OwnRule, StepSize
 from decent.runtime.training_process.first_batch import batch_digest
+from decent.runtime.training_process.schedulers import ObservedLength
 from decent.runtime.world import World
 from decent.system.resources import PageFaults, time_without_core_s
 from decent.worker.parts.chooser import DISTURBED, PartChooser, TimedStep
@@ -63,6 +64,10 @@ ROUND_STEPS = 50
 NO_MODEL = (
     "it has come after the last step and did not get the model, so its script may not save one. "
     "The model is on the machines that trained"
+)
+OTHER_LENGTH = (
+    "the schedule of the exchanges expected {expected} steps, as the learning-rate scheduler does, "
+    "but there were {steps}. If it depends on the progress, add --set steps={steps}"
 )
 SAVED_BEFORE = (
     "the script has saved a worker's own model, because the workers did not meet at that step. "
@@ -119,6 +124,8 @@ class ScriptTraining:
         self._detector = RestoreDetector()
         self._last = last
         self._record = record
+        self._length: ObservedLength | None = None  # until the second step
+        self._expected = 0  # the steps or ticks that it has given
         is_first = len(world.phases) + 1 == world.first_phase  # of this process
         is_late = (world.rejoins and is_first) or world.me >= world.n
         self._join(first_step, is_late)
@@ -148,6 +155,7 @@ class ScriptTraining:
             )
         self._computed_s = time.thread_time()  # before the training
         self._shown_s = 0.0
+        self._first_step = self.step
         self._began_s = time.perf_counter()
         self._began_without_core_s = time_without_core_s()
         self._began_communicator_s = self.gossip.communicator_cpu_s()
@@ -194,11 +202,24 @@ class ScriptTraining:
         starts = [each[0].step for each in claims if each]
         chooser.skips_to = max(chooser.skips_to, self.gossip.checkpoint_step, *starts)
         self._site = self.gossip.site
+        steps, samples = self._loaders.size_of_first_pass()
         if site := self._site:
-            steps, samples = self._loaders.size_of_first_pass()
             site.begin(planned or steps, samples)
             of_model = 0 if self.gossip.resumed else site.step_at(site.tick)  # that a peer has sent
             chooser.skips_to = max(chooser.skips_to, site.lead_step, of_model)
+        if planned:
+            self._tell_plan(planned)
+        elif (session := self.gossip.peer_session) and world.steps:
+            session.tell_plan(world.steps)  # which counts ticks already
+        elif session and self.gossip.may_need_plan:
+            self._length = ObservedLength(self.optimizers, steps)
+
+    def _tell_plan(self, steps: int) -> int:
+        """Let the schedule begin, for so many of the script's `steps`. Return their ticks."""
+        ticks = round(steps / self._site.pace) if self._site else steps
+        if session := self.gossip.peer_session:
+            session.tell_plan(ticks)
+        return ticks
 
     def _first_job(self, first_step: int | None) -> Job:
         """Return what the first step shows of the job. Private data get no digests."""
@@ -386,6 +407,9 @@ class ScriptTraining:
 
     def after_step(self, loss: Any) -> None:
         """Count a step of the script."""
+        if self._length is not None and self.step > self._first_step:
+            self._expected = self._tell_plan(self._length.steps())
+            self._length = None
         if self.is_merged:
             self._loaders.on_step()
             return
@@ -397,6 +421,7 @@ class ScriptTraining:
             return
         has_trained = not self.skips_current_step
         share, loss = self._time_step(loss)
+        self.gossip.recorder.on_step(self.step)
         self.gradient_factor = 1.0
         self.is_saved = False
         self.division.after_step()
@@ -632,6 +657,12 @@ class ScriptTraining:
 
     # meetings, and the end
 
+    def has_common_model(self) -> bool:
+        """Return whether the script has the model that a merge would give now."""
+        if self.is_merged or self.gossip.peer_session is None:
+            return True
+        return self._meetings is not None and self._meetings.is_common_model_intact()
+
     @property
     def _trains_alone(self) -> bool:
         return self.division.is_divided and self._chooser.share_at(self.step - 1) == 1
@@ -778,6 +809,11 @@ class ScriptTraining:
         if self.is_catching_up and not self.is_over:
             limits.fail(self._world, self.catch_up.describe_early_end())
 
+    def _check_length(self) -> None:
+        steps = self._run_step()
+        if self._expected and not math.isclose(steps, self._expected, rel_tol=0.1):
+            self.gossip.warn(OTHER_LENGTH.format(expected=self._expected, steps=steps))
+
     def _merge(self, stays_connected: bool = False) -> None:
         self.is_merged = True
         self._numbers.leave_pass(self.step)
@@ -785,6 +821,7 @@ class ScriptTraining:
         start_s = time.perf_counter()
         if not self.is_over:
             self.gossip.note(stopped_by_script=True)
+            self._check_length()
             self._chooser.end()
             self.division.exchange(at_once=True)
         self.gossip.merge()

@@ -27,6 +27,7 @@ from decent.errors import (
     InputError,
     RuntimeFault,
     UnfitCheckpoint,
+    UnknownLength,
     describe_exception,
 )
 from decent.files import streams
@@ -51,10 +52,11 @@ from decent.runtime.process.program import end_program, pose_as_main_process, ru
 from decent.runtime.process.ranks import running_other_ranks
 from decent.runtime.process.terminal import pose_as_terminal
 from decent.runtime.process.threads import WorkerThreads
+from decent.runtime.shared import script_log
 from decent.runtime.shared.assignment import WorkerAssignment
 from decent.runtime.shared.processes import FAILED, INTERRUPTED, MISUSED
 from decent.runtime.training_process import preparing, seeding
-from decent.runtime.training_process.lifecycle import site_start
+from decent.runtime.training_process.lifecycle import recorder, site_start
 from decent.runtime.world import World
 from decent.system import children, helper, jobs
 from decent.system.files import BINARY, NO_LINKS
@@ -116,7 +118,7 @@ def _reporting_errors(here: World) -> Iterator[None]:
     except Exception as error:
         _report_error(here, error)  # first, because the script's excepthook may exit
         is_fault = isinstance(error, DecentError) and not isinstance(error, InputError)
-        if is_fault or isinstance(error, UnfitCheckpoint):  # no line of the script is to blame
+        if is_fault or isinstance(error, UnfitCheckpoint | UnknownLength):  # no line is to blame
             say(f"{type(error).__name__}: {error}")
         else:
             show_error(error)
@@ -244,6 +246,7 @@ def _run_as_main(here: World, threads: WorkerThreads) -> None:
     if here.folder is not None and not here.rank:
         opened_files.log_opened_files(RunFolder(here.folder).worker(here.me).opened)
     preparing.replace_in_libraries()
+    script_log.receiver = recorder.receive
     script = attaching.attach(here)
     if here.is_site:
         site_start.watch_loaders(here)

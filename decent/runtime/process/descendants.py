@@ -17,8 +17,10 @@ from typing import Any
 
 from decent.runtime import world
 from decent.runtime.process import attaching, reports
+from decent.runtime.shared import script_log
 from decent.runtime.shared.assignment import WorkerAssignment
 from decent.runtime.shared.processes import StopSignalHandler
+from decent.runtime.training_process.lifecycle import recorder
 from decent.runtime.training_process.storable import PickledCall
 from decent.runtime.world import Phase, World
 from decent.system import children
@@ -53,6 +55,7 @@ def _init_spawned_child(
 ) -> None:
     here = World(**assignment, before_gossip=partial(_become_trainer, shared))
     world.set_current(reports.with_supervisor_pipe(here, Channel(connection)))
+    script_log.receiver = recorder.receive
     attaching.attach(world.here())
 
 

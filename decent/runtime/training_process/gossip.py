@@ -154,6 +154,8 @@ class Gossip:
         state.has_stepped = True
         progress.count_step()
         self.world.readers.step(self.steps)
+        if not self.world.is_attached:  # whose script counts its own steps
+            state.recorder.on_step(self.steps)
         reports = time.perf_counter() > self._reporter.sent_s + REPORT_S
         if is_first:
             start.check_privacy(state)
@@ -289,12 +291,14 @@ class Gossip:
             )
         state = self._state
         is_over = state.result.ended == "merged"
-        merged = is_over and not self._merger.has_model_changed()
+        merged = is_over and not state.recorder.has_model_changed()
         if is_over and not merged and not self.world.is_attached:
             state.result.add_notice(CHANGED_AFTER_MERGE)
         numbers = state.metrics.log(self.steps, merged, metrics)
-        state.result.record_metrics(numbers, merged)
-        if not merged:  # after the merge, the script may have loaded a model of any step
+        if merged:
+            state.recorder.record_merged(numbers)
+        else:  # after the merge, the script may have loaded a model of any step
+            state.result.record_metrics(numbers, is_merged=False)
             state.result.record_step(numbers, None if is_over else self.steps)
         if not (state.has_stepped or state.resumed or is_over):
             state.result.record_initial(numbers)
@@ -352,6 +356,7 @@ class Gossip:
         Raises ConfigError if workers average in `pairs`, each at its own pace.
         """
         with self._session.averaged():
+            self._state.recorder.is_averaged = True
             yield
 
     def mean(self, vector: Vector, weight: float = 1.0) -> Vector:
@@ -368,6 +373,7 @@ class Gossip:
         if os.getpid() != state.pid or state.is_closed:
             return self._reporter.stats
         state.is_closed = True
+        state.recorder.is_closed = True
         self.world.readers.end()
         state.release_optimizers()
         atexit.unregister(self.close)

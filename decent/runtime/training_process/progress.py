@@ -378,7 +378,7 @@ class RunProgress:
         planned = self.planned or 0
         ahead = self.step - self.own_steps
         if self._world.config.has_sites:
-            planned = planned and (self.ticks.longest or planned)
+            planned = planned and max(self.ticks.longest, planned)  # `longest` may be one pass
             ahead = self.ticks.ahead
         data = self._fingerprint(found)
         return m.Training(planned, ahead, batch, data, reading, self.part, self.site)

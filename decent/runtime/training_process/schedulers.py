@@ -14,12 +14,13 @@ import gc
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
 from torch import Tensor
-from torch.optim import Optimizer
+from torch.optim import Optimizer, lr_scheduler
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau
 
 from decent.errors import DamagedFile
@@ -177,6 +178,44 @@ def find_schedulers(
     ]
     parts = {id(part) for each in found for part in getattr(each, "_schedulers", ())}
     return [each for each in dict.fromkeys([*kept, *found]) if id(each) not in parts]
+
+
+def total_advances(scheduler: LRScheduler) -> int:
+    """Return after how many advances a scheduler has finished its decay; 0 if it does not say."""
+    match scheduler:
+        case lr_scheduler.CosineAnnealingLR(T_max=total):
+            return int(total)
+        case (
+            lr_scheduler.OneCycleLR(total_steps=total)
+            | lr_scheduler.PolynomialLR(total_iters=total)
+        ):
+            return int(total)
+        case lr_scheduler.LinearLR() if scheduler.end_factor < scheduler.start_factor:
+            return int(scheduler.total_iters)
+        case lr_scheduler.LambdaLR(lr_lambdas=[partial(keywords=given), *_]):  # from transformers
+            return int(given.get("num_training_steps") or 0)
+        case lr_scheduler.SequentialLR(_schedulers=[*_, last], _milestones=[*_, start]):
+            return total_advances(last) and start + total_advances(last)
+        case ChainedScheduler(_schedulers=parts):
+            return max(map(total_advances, parts))
+    return 0
+
+
+class ObservedLength:
+    """The length of a training, according to the schedulers of `optimizers` at its first step."""
+
+    def __init__(self, optimizers: Sequence[Optimizer], steps_per_pass: int) -> None:
+        found = find_schedulers(optimizers)
+        self._counts = {each: _count_scheduler_steps(each) for each in found}
+        self._steps_per_pass = steps_per_pass
+
+    def steps(self) -> int:
+        """Return the length, or 0. At the second step, it shows if a scheduler counts passes."""
+        lengths = [0]
+        for each, count in self._counts.items():
+            unit = 1 if _count_scheduler_steps(each) != count else self._steps_per_pass
+            lengths.append(total_advances(each) * unit)
+        return max(lengths)
 
 
 def _step_scheduler(scheduler: LRScheduler, times: int) -> None:

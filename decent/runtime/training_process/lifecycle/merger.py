@@ -28,11 +28,6 @@ class Merger:
         self._reporter = reporter
         self._merged_on_exit = False
         """whether the end of the `with` block has merged"""
-        self._merged_values: Snapshot | None = None
-
-    def has_model_changed(self) -> bool:
-        """Return whether the script has changed the parameters since the merge."""
-        return bool(self._merged_values and self._merged_values.distance())
 
     def merge_on_exit(self, merge: Callable[[], object]) -> None:
         """Call `merge` at the end of a `with` block, so that the script may still merge again."""
@@ -80,7 +75,7 @@ class Merger:
                     self._mean_over_workers,
                     state.session.factors_off,
                 )
-        self._merged_values = Snapshot(state.learnable, is_weak=True)
+        state.recorder.on_merge(Snapshot(state.learnable, is_weak=True))
         state.group.release_other_ranks()
         state.group.broadcast(list(state.result.among))
         self._reporter.write_result()  # not only in close(): some scripts end with os._exit()

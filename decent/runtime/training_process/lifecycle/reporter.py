@@ -59,7 +59,7 @@ class Reporter:
         state = self._state
         if state.world.has_privacy:
             state.result.add_fields(has_privacy=True)
-        result = state.result.write(
+        state.result.add_fields(
             steps=state.progress.step,
             **state.progress.result_fields(),
             samples_trained=self.status.get("samples_trained", 0),
@@ -69,4 +69,4 @@ class Reporter:
             wait_ms=state.session.wait_ms(),
             notes=[*state.session.notes],
         )
-        state.world.report({"phase": state.world.phase, "result": result})
+        state.recorder.write_result()

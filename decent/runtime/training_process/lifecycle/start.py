@@ -17,7 +17,7 @@ from decent.runtime.training_process.lifecycle.reporter import Reporter
 from decent.runtime.training_process.lifecycle.state import WorkerState
 from decent.runtime.training_process.session import PeerSession, communicator_spec
 from decent.runtime.training_process.site import Site
-from decent.schedule import Continuous
+from decent.schedule import Continuous, may_need_plan
 from decent.worker.continuous.step_size import largest_lr_factor
 
 
@@ -55,6 +55,9 @@ def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[
     )
     if any(each.element_size() < 4 for each in state.learnable):  # it would round short steps away
         spec = replace(spec, settings=replace(spec.settings, detects_drift=False))
+    is_open = world.config.has_sites or (world.is_attached and not state.progress.planned)
+    if is_open and may_need_plan(method.schedule):
+        spec = replace(spec, settings=replace(spec.settings, awaits_plan=True))
     session = PeerSession(
         world,
         spec,
@@ -104,7 +107,14 @@ def begin_training(state: WorkerState, reporter: Reporter, steps: int | None) ->
     if state.settings.workers > 1 and world.config.script.is_set and not world.is_attached:
         state.first_batch = FirstBatch(model)
     seeding.save_initial_model(world, state.inventory, state.progress.own_steps)
-    state.checkpointer.begin(state.session, state.progress.state)
+    logged = found.get("progress", {}).get("logged") if found else None
+    is_new = not (resumed or world.rejoins)
+    state.recorder.begin(
+        world.first_step if world.is_attached else state.progress.step, is_new, logged
+    )
+    state.checkpointer.begin(
+        state.session, lambda: state.progress.state() | {"logged": state.recorder.state()}
+    )
     steps_before = state.progress.result_fields()["own_steps"]
     reporter.send_status(state="training", step=state.progress.step, steps_before=steps_before)
     world.stop.patient = True

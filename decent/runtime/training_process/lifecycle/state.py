@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+from collections import UserList
 from collections.abc import Callable
 from dataclasses import dataclass
+from weakref import proxy
 
 from torch.optim import Optimizer
 
@@ -17,6 +19,7 @@ from decent.model.modules import unfrozen
 from decent.runtime.training_process import seeding, tracker
 from decent.runtime.training_process.checkpointer import Checkpointer
 from decent.runtime.training_process.first_batch import FirstBatch
+from decent.runtime.training_process.lifecycle.recorder import Recorder
 from decent.runtime.training_process.method import ExchangeMethod
 from decent.runtime.training_process.metrics import MetricsLog
 from decent.runtime.training_process.progress import RunProgress
@@ -95,17 +98,19 @@ class WorkerState:
         self.progress.begin(self.checkpointer.steps, self.checkpointer.steps)
         self.learnable = [*inventory.learnable.values()]
         self.frozen = inventory.stored_once
+        self._saved = UserList(self.learnable)  # the result outlives this state, the model must not
         self.result = ResultWriter(
             world.me,
             world.folder,
             planned,
             self.checkpointer.measured,
-            self.learnable,
+            proxy(self._saved),
             world.here,
-            self.frozen,
+            proxy(self.frozen),
             world.is_attached,
         )
         self.metrics = MetricsLog(self.checkpointer.journal, planned, tracker.open_tracker(world))
+        self.recorder = Recorder(world, self.metrics, self.result)
         uses_process_group = not settings.apart and settings.workers == 1 and world.ranks == 1
         self.session = Session(world, inventory.model, uses_process_group)
         self.progress.connect(self.session, is_shared=False)
@@ -162,6 +167,7 @@ class WorkerState:
             if self.settings.samples > 1:
                 samples = self.settings.samples
             site.begin(self.progress.planned or batches, samples)
+            self.session.tell_plan(round((self.progress.planned or 0) / site.pace))
         self.end_first_batch()
         self.rates.pace = site.pace
         site.step(thorough)

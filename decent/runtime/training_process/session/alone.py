@@ -89,6 +89,9 @@ class Session:
     def tell_values(self, values: Mapping[str, float]) -> None:
         """Give the schedule the numbers of the step that is counted next."""
 
+    def tell_plan(self, steps: int) -> None:
+        """Let a schedule begin that waits for the training's length; 0 if that is not known."""
+
     def finish(self) -> None:
         """Ask all workers to end their training now."""
         self._is_finishing = True

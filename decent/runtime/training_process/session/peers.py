@@ -250,6 +250,10 @@ class PeerSession(Session):
         self._is_finishing = True
         self._communicator.send(commands.Finish())
 
+    def tell_plan(self, steps: int) -> None:
+        if self._spec.settings.awaits_plan:
+            self._communicator.send(commands.Plan(steps))
+
     def tell_progress(self, training: m.Training, at_once: bool) -> bool:
         self._training = training
         return self._communicator.try_send(commands.Progress(training, at_once))
