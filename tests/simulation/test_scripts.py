@@ -82,7 +82,7 @@ def test_workers_have_their_own_arguments_and_files_and_wait_for_their_link(here
     assert model.bias.item() == pytest.approx(0.5, abs=0.05)
     saved = torch.load(file_of(result.folder, 1, "model.pt"))
     assert saved["bias"].item() == pytest.approx(model.bias.item(), abs=1e-3)
-    with pytest.raises(ModelError, match="give a new one"):
+    with pytest.raises(ModelError, match="Give a new one"):
         result.load_model()
 
 
