@@ -14,7 +14,6 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from decent.experts.folder.shelf import Shelf
     from decent.experts.folder.store import lazily, open_pipeline
     from decent.experts.model.ensemble import Ensemble, Guided
     from decent.experts.model.flow import COSINE, LINEAR, AsVelocity
@@ -32,7 +31,6 @@ __all__ = [
     "PairedLoss",
     "Prediction",
     "Samples",
-    "Shelf",
     "Strategy",
     "lazily",
     "log_likelihood",
@@ -49,7 +47,6 @@ _MODULES = {
     "PairedLoss": "training.evaluation",
     "Prediction": "model.records",
     "Samples": "model.sampling",
-    "Shelf": "folder.shelf",
     "Strategy": "model.strategy",
     "lazily": "folder.store",
     "log_likelihood": "model.sampling",

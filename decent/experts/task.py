@@ -66,6 +66,8 @@ from decent.model.modules import evaluation_mode
 
 CHECKPOINT_EVERY = 500
 """steps between checkpoints"""
+DRAWN_PER_EXPERT = 500
+"""samples that the router of a changed ensemble learns from by default"""
 
 
 def training_config(
@@ -82,6 +84,7 @@ def training_config(
     """
     chosen = reading.read_settings(folder)
     table = training_table(chosen, name)
+    _check_can_train(folder, name)
     batch_size = batch_size or table.batch_size
     if name in BASELINES and not steps:
         steps = baseline_steps(open_partition(folder), name, batch_size)
@@ -96,6 +99,12 @@ def training_config(
         merge=MergeTable(name="apart"),
         runtime=RuntimeTable(device=device, checkpoint_every=CHECKPOINT_EVERY),
     )
+
+
+def _check_can_train(folder: Path, name: str) -> None:
+    """Raise ConfigError if `name` would be trained on a partition that the ensemble has left."""
+    if name != ROUTER:
+        manifest.read(folder).check_unchanged(f"training {name}")
 
 
 def check_has_common(folder: Path) -> None:
@@ -137,6 +146,7 @@ class Expert:
                     f"there is no {self.which} in {folder}",
                     remedy=f"choose one of {', '.join(known)}",
                 )
+            _check_can_train(self.folder, self.which)
             if self.which == COMMON:
                 check_has_common(self.folder)
 
@@ -265,7 +275,7 @@ class Expert:
     def _samples(self) -> list[Any]:
         """The training data: latents [n, *Z], clusters [n], and labels or captions if used."""
         divided = self._opened_partition
-        if self.which == ROUTER and self._from_experts:
+        if self.which == ROUTER and (self._from_experts or divided.manifest.members):
             return self._draw_expert_samples()
         which = divided.manifest.training()
         if self.which.startswith("expert_"):
@@ -294,9 +304,8 @@ class Expert:
             )
         shape = pipeline.latent.shape
         seed = self._settings.seed
-        return draw_from_experts(
-            pipeline.experts, pipeline.pi, self._from_experts, shape, seed, counts
-        )
+        drawn = self._from_experts or DRAWN_PER_EXPERT * len(pipeline.pi)
+        return draw_from_experts(pipeline.experts, pipeline.pi, drawn, shape, seed, counts)
 
     def batches(self, data: TensorDataset, size: int) -> Iterator[list[Tensor]]:
         """Yield batches without end, drawn from torch's global generator."""
@@ -333,11 +342,13 @@ class Expert:
 
     @cached_property
     def _paired_loss(self) -> PairedLoss | None:
+        if not self.which.startswith("expert_"):
+            return None
         try:
             x, given, clusters = held_out_samples(self._opened_partition)
         except TaskError:
             return None
-        if clusters is None or not self.which.startswith("expert_"):
+        if clusters is None:
             return None
         own = clusters == int(self.which.removeprefix("expert_"))
         return PairedLoss(x[own], None if given is None else given[own], self.seed)
@@ -352,13 +363,17 @@ class Expert:
     def keep(self, model: nn.Module, trainer: Trainer) -> None:
         """Store the trained network."""
         condition = example_condition(self._record.classes, **self._opened_partition.text)
+        common = self._common_digest
+        first = Path(self._training_table.start)
+        if not common and first.name == COMMON and store.is_trained(first.parent, COMMON):
+            common = store.record(first).digest  # that of another ensemble
         record = msgspec.structs.replace(
             self._record,
             ema=None if trainer.recipe is None else trainer.recipe.ema or None,
             steps=trainer.steps,
             batch_size=trainer.batch_size,
             workers=trainer.workers,
-            common=self._common_digest,
+            common=common,
             seed=trainer.seed,
             loss=trainer.loss,
             seconds=round(trainer.seconds, 3),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-from decent.experts import Ensemble, Shelf
+from decent.experts import Ensemble, lazily
 
 
 class Scaled(nn.Module):
@@ -26,13 +26,12 @@ def test_experts_are_loaded_when_they_are_needed() -> None:
         loaded.append(k)
         return Scaled(k)
 
-    shelf = Shelf([lambda k=k: load(k) for k in range(3)], keep=2)
+    experts = lazily([lambda k=k: load(k) for k in range(3)], keep=2)
     x, t = torch.ones(4, 2), torch.full((4,), 0.5)
     assert loaded == []
     for k in (0, 1, 0, 2, 0, 1):
-        assert torch.equal(shelf.experts[k](x, t), x * k)
-        assert torch.equal(shelf.ask(k, x, t), x * k)
+        assert torch.equal(experts[k](x, t), x * k)
     assert loaded == [0, 1, 2, 1]  # the one asked longest ago leaves first
 
-    mean = Ensemble(shelf.experts, lambda x, t, condition: torch.zeros(len(x), 3), strategy="full")
+    mean = Ensemble(experts, lambda x, t, condition: torch.zeros(len(x), 3), strategy="full")
     assert torch.allclose(mean(x, t), x)

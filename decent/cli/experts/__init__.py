@@ -6,6 +6,7 @@ import math
 import os
 import signal
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -214,7 +215,8 @@ def train(folder: Path, chosen: tuple[int, ...], common: bool, dense: bool, **gi
         )
     if wrong := [k for k in chosen if k >= count]:
         message = f"there is no expert {wrong[0]}; the ensemble has {count}"
-        raise ConfigError(message, remedy=f"give a number from 0 to {count - 1}")
+        remedy = f"give a number from 0 to {count - 1}, or add one with `decent experts add`"
+        raise ConfigError(message, remedy=remedy)
     find_devices(given["device"])  # raises before anything is written
     if dense:
         _train_networks(folder, [DENSE] if given["steps"] else BASELINES, **given)
@@ -262,7 +264,7 @@ def router(folder: Path, from_experts: int | None, device: str, as_json: bool, a
     """Train the router of the ensemble in DIR, which chooses the experts for a sample. Then show
     how accurate and how certain it is at each noise level."""
     import_torch()
-    from decent.experts.folder import store
+    from decent.experts.folder import manifest, store
     from decent.experts.output import tables
     from decent.experts.training.evaluation import router_report
     from decent.model.devices import find_device
@@ -271,7 +273,7 @@ def router(folder: Path, from_experts: int | None, device: str, as_json: bool, a
     _train_networks(
         folder, [store.ROUTER], again=again, device=checked, from_experts=from_experts or 0
     )
-    if from_experts is None:
+    if from_experts is None and not manifest.read(folder).members:
         _print_report(router_report(folder, device), as_json, tables.render_calibration)
 
 
@@ -336,6 +338,35 @@ def run(
     if left := forget_hosts(folder):
         click.echo(f"files of this job, with its data, remain in {', '.join(left)}. Delete them")
     click.echo(f"the ensemble is in {folder}. To draw from it: decent experts sample {folder}")
+
+
+@experts.command(short_help="Add an expert to a trained ensemble.")
+@click.argument("folder", type=FILE, metavar="DIR")
+@click.argument("source", metavar="DATA | EXPERT")
+@options.settings_such_as("expert.steps=500 or data.options.size=32")
+@options.option_group(options.device, options.trusted_code)
+def add(folder: Path, source: str, settings: tuple[str, ...], device: str) -> None:
+    """Train one more expert on DATA, or take an EXPERT that starts from the same common model. Then
+    train the router. The other experts do not change, and their data are not needed."""
+    import_torch()
+    from decent.experts.launch import changes
+
+    train = partial(_train_networks, device=device)
+    changes.add(folder, source, settings, train, options.progress_on_stderr)
+    click.get_current_context().invoke(show, folder=folder)
+
+
+@experts.command(short_help="Remove an expert from a trained ensemble.")
+@click.argument("folder", type=FILE, metavar="DIR")
+@click.argument("number", type=click.IntRange(min=0), metavar="K")
+@options.option_group(options.device, options.trusted_code)
+def remove(folder: Path, number: int, device: str) -> None:
+    """Delete expert K, and train the router again. The experts after K move up by one number."""
+    import_torch()
+    from decent.experts.launch import changes
+
+    changes.remove(folder, number, partial(_train_networks, device=device))
+    click.get_current_context().invoke(show, folder=folder)
 
 
 experts.add_command(owners.learn)

@@ -39,6 +39,17 @@ def _load_base(name: str, device: str | None, precision: str | None) -> BasePipe
     return BasePipeline(name, device or best_device(), precision or "auto")
 
 
+def _reject_trained_from_scratch(*paths: Path) -> None:
+    """Raise ConfigError for an ensemble of `partition`, for one of its experts, or its export."""
+    for path in paths:
+        marks = ("partition.safetensors", "../partition.safetensors", "mixture/expert_0")
+        if any(os.path.exists(path / mark) for mark in marks):
+            raise ConfigError(
+                f"{path} comes from `decent experts partition` or `run`, not from a LoRA's owner",
+                remedy="let such an ensemble grow with `decent experts add ENSEMBLE DATA`",
+            )
+
+
 def _check_pictures(pictures: str) -> None:
     if not (Path(pictures).exists() or pictures.startswith("datasets:")):
         raise ConfigError(f"there is no file or folder {pictures}", remedy="check the path")
@@ -115,6 +126,7 @@ def learn(
     from decent.experts.owners.snapshots import is_unfinished
     from decent.files.outputs import check_folder, explaining_write_errors
 
+    _reject_trained_from_scratch(Path(base))
     check_folder(out, replace=os.path.isdir(out) and is_unfinished(out))
     _check_pictures(pictures)
     model = _load_base(base, device, precision)
@@ -163,6 +175,7 @@ def combine(
     from decent.experts.owners import adapters, ensemble
     from decent.files.outputs import new_folder
 
+    _reject_trained_from_scratch(out, *experts)
     is_begun = os.path.isfile(out / ensemble.FILE) or os.path.isdir(out / ensemble.NEW)
     with new_folder(out, "", continues=is_begun) as folder:
         for each in experts:

@@ -24,6 +24,8 @@ from decent.launcher.resume import flatten_settings
 from decent.model.devices import find_devices
 from decent.observe.console import make_console
 
+GROW = "To teach it new pictures, put them in a folder of their own, and use `decent experts add`"
+
 
 def check_machines(hosts: str | None, device: str, rendezvous: str | None) -> list[Host]:
     """Return the hosts, if any. Raises ConfigError for what is wrong before anything is done."""
@@ -55,14 +57,14 @@ def check_same_job(folder: Path, source: str, overrides: Sequence[str]) -> None:
         if not key.startswith("sampling."):
             raise ConfigError(
                 f"{folder} has an ensemble with {key} = {old.get(key)!r}, not {new.get(key)!r}",
-                remedy="give its own settings to continue it, or another folder with -o",
+                remedy=f"give its own settings to continue it, or another folder with -o. {GROW}",
             )
     before = manifest.read(folder).files
     if before and digest_of_files(stored.data.source, folder) not in ("", before):
         raise ConfigError(
             f"the data in {stored.data.source} have changed since {folder} was partitioned",
             remedy="train on them in another folder, with -o. To continue with the old data, "
-            "restore or rename them",
+            f"restore or rename them. {GROW}",
         )
     if changed:
         reading.write(replace(stored, sampling=asked.sampling), folder)

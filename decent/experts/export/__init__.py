@@ -125,6 +125,10 @@ def _write_mixture(folder: Path, out: Path, pipeline: Pipeline, experts: Sequenc
         "parts": {name: _network_config(part) for name, part in parts.items()},
         "pi": pipeline.pi if len(experts) > 1 else [1.0],
         "classes": [*pipeline.labels.values()],
+        "labels": [
+            pipeline.manifest.own_labels(k) if name == store.expert_name(k) else []
+            for k, name in enumerate(experts)
+        ],
     }
     write_json(out / CONFIG, config)
     networks = {BUILT_IN[part.network] for part in parts.values()}

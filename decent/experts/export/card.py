@@ -73,6 +73,7 @@ def ensemble_model_card(name: str, pipeline: Pipeline, single: str = "") -> str:
         found = pipeline.records[part]
         loss = "" if found.loss is None else f"{found.loss:.3f}"
         rows.append(f"| `{part}` | {share} | {found.network} | {found.steps:,} | {loss} |")
+    changed = " Experts were added or removed later." if made.members else ""
     packages = "torch and diffusers"
     conditions = ""
     prompt = ""
@@ -93,7 +94,7 @@ def ensemble_model_card(name: str, pipeline: Pipeline, single: str = "") -> str:
         shape="×".join(map(str, made.shape)),
         source=Path(made.source).name,
         held_out=made.held_out,
-        division="" if single else DIVISION.format(made.method),
+        division="" if single else DIVISION.format(made.method) + changed,
         latent=made.latent,
         modules="\n".join(rows),
     )

@@ -19,7 +19,7 @@ from safetensors.torch import load_model
 from torch import Tensor, nn
 
 from decent.errors import ConfigError
-from decent.experts.model.flow import broadcast_times
+from decent.experts.model.flow import Relabelled, broadcast_times
 from decent.experts.model.sampling import Progress, make_solver
 from decent.experts.model.strategy import Strategy, Trajectories, strategy
 
@@ -29,12 +29,16 @@ class ExpertMixture(ModelMixin, ConfigMixin):
     has no router.
 
     `parts` say how each network is built, `pi` are the experts' shares of the data, and `classes`
-    those that have samples.
+    those that have samples. `labels` has each expert's own labels for the classes, if they differ.
     """
 
     @register_to_config
     def __init__(
-        self, parts: dict[str, dict[str, Any]], pi: list[float], classes: list[int]
+        self,
+        parts: dict[str, dict[str, Any]],
+        pi: list[float],
+        classes: list[int],
+        labels: list[list[int]],
     ) -> None:
         super().__init__()
         self.latent = _build_network_by_name(**parts["latent"])
@@ -56,6 +60,8 @@ class ExpertMixture(ModelMixin, ConfigMixin):
             with torch.random.fork_rng(devices=[]):  # the initial weights are not used
                 made = _build_network_by_name(**self.config.parts[name])
             load_model(made, self.folder / name / SAFETENSORS_WEIGHTS_NAME)
+            if self.config.labels[k]:
+                made = Relabelled(made, self.config.labels[k])
             self.experts[name] = made.to(self.device, self.dtype).eval()
         return self.experts[name]
 

@@ -9,11 +9,13 @@
 
 manifest.json is written last and has the digest of the other file. π_k is the share of cluster k
 among the samples that are trained on.
+
+Once experts are added or removed, `members` lists them. The arrays still describe the first data.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -26,8 +28,9 @@ from safetensors import safe_open
 
 from decent import compat
 from decent.config import Strict
-from decent.errors import TaskError
+from decent.errors import ConfigError, TaskError
 from decent.experts.data.clusters import nearest_centroids
+from decent.experts.folder.staging import finish_change
 from decent.files import digests
 from decent.files.writing import read_stored, replacing_durably, write_stored
 from decent.inputs.numbers import Count, Whole
@@ -40,6 +43,19 @@ ARRAYS = "partition.safetensors"
 AGAIN = "make a partition with `decent experts partition`"
 Indices = NDArray[np.int64]
 Arrays = Mapping[str, NDArray[Any]]
+
+
+class Member(Strict, frozen=True):
+    """An expert of an ensemble to which experts were added, or from which some were removed."""
+
+    digest: str
+    """digest of its weights"""
+    data: str
+    """digest of the data, of which it has learned the part `cluster`"""
+    cluster: Whole
+    samples: Count
+    labels: dict[str, int]
+    """its samples of each class by name, in the order in which it numbers the classes"""
 
 
 class ManifestFile(Strict, frozen=True):
@@ -72,6 +88,8 @@ class ManifestFile(Strict, frozen=True):
     """digest of the text encoder; empty if the models get no captions"""
     files: str = ""
     """digest of the files that the data were read from, if there are any"""
+    members: tuple[Member, ...] = ()
+    """the experts, if they are no longer those of the partition"""
 
 
 class Manifest(ManifestFile, frozen=True, kw_only=True):
@@ -92,6 +110,8 @@ class Manifest(ManifestFile, frozen=True, kw_only=True):
     @property
     def sizes(self) -> tuple[int, ...]:
         """[K] The number of samples that each expert is trained on, without those held out."""
+        if self.members:
+            return tuple(each.samples for each in self.members)
         return tuple(np.bincount(self.tensors["clusters"][self.training()]).tolist())
 
     @property
@@ -104,10 +124,41 @@ class Manifest(ManifestFile, frozen=True, kw_only=True):
         """K, the number of experts."""
         return len(self.sizes)
 
+    @property
+    def class_names(self) -> tuple[str, ...]:
+        """The names of the classes, or their numbers if they have no names."""
+        return self.names or tuple(map(str, range(self.classes)))
+
+    def own_labels(self, k: int) -> list[int]:
+        """Return expert k's label for each class, or −1; empty if it needs no translation."""
+        own = tuple(self.members[k].labels) if k < len(self.members) else ()
+        if own in ((), self.names):
+            return []
+        return [own.index(name) if name in own else -1 for name in self.names]
+
+    def with_members(self, members: Sequence[Member]) -> dict[str, Any]:
+        """Return the content of manifest.json for other experts. Classes keep their numbers."""
+        facts = {name: getattr(self, name) for name in ManifestFile.__struct_fields__}
+        new = (name for each in members for name in each.labels)
+        names = [*dict.fromkeys([*self.class_names, *new])]
+        counts = [[each.labels.get(name, 0) for name in names] for each in members]
+        return facts | {
+            "members": members,
+            "classes": len(names),
+            "names": names,
+            "label_counts": counts,
+        }
+
+    def check_unchanged(self, what: str) -> None:
+        """Raise ConfigError if experts were added or removed; `what` needs the partition's data."""
+        if self.members:
+            message = f"{what} is not possible after experts were added or removed"
+            raise ConfigError(message, remedy="for that, train a new ensemble on all data")
+
     def summary(self) -> dict[str, Any]:
         """Return the partition's metadata and cluster sizes as a plain dict, without its arrays."""
         names = (*ManifestFile.__struct_fields__, "count", "sizes", "pi", "held_out")
-        return {name: getattr(self, name) for name in names}
+        return {name: msgspec.to_builtins(getattr(self, name)) for name in names}
 
     def clusters(self) -> Indices:
         """Return the cluster of each sample [count], including samples that are held out."""
@@ -163,6 +214,7 @@ def read(folder: Path) -> Manifest:
     Raises TaskError if there is none or it is invalid, and DamagedFile if manifest.json does not
     match its digest or is not JSON.
     """
+    finish_change(folder)
     digests.check_digest(folder / FILE)
     if not (folder / FILE).exists():
         message = f"{folder} is not the folder of an ensemble: there is no {FILE} in it"

@@ -59,6 +59,8 @@ from decent.inputs import finder
 from decent.schedule import stream
 
 FEATURES = "features"
+ADDED = "added"
+"""has a partition for the data of each expert that was added, named by their digest"""
 ROWS = "rows.npy"
 LABELS = "labels.npz"
 """on a host that has the latents, but not the data"""
@@ -90,7 +92,7 @@ class Partition:
     @cached_property
     def shape(self) -> tuple[int, ...]:
         """The shape of one latent, read from the cache if possible to avoid loading the encoder."""
-        stored = self._stored_latents(LATENTS)
+        stored = None if self.manifest.members else self._stored_latents(LATENTS)
         return self.latent.shape if stored is None else stored.shape[1:]
 
     @cached_property

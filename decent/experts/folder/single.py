@@ -7,7 +7,7 @@ from pathlib import Path
 from torch import nn
 
 from decent.errors import ModelError
-from decent.experts.folder import store
+from decent.experts.folder import manifest, store
 
 COMMANDS = {store.DENSE: "train --dense", store.STUDENT: "distil"}
 """the command of `decent experts` that trains each of them"""
@@ -26,6 +26,7 @@ def open_single_model(folder: Path, name: str, device: str = "cpu") -> nn.Module
 
 def check_trained(folder: Path, name: str) -> None:
     """Raise ModelError if the ensemble in `folder` has no model called `name`."""
+    manifest.read(folder).check_unchanged(f"using the {name} model")
     if not store.is_trained(folder, name):
         command, *option = COMMANDS[name].split()
         words = " ".join(["decent experts", command, str(folder), *option])

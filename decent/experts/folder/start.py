@@ -28,7 +28,7 @@ from decent.experts.model.settings import TrainingTable
 from decent.model.model_file import load_state
 
 NETWORK = "diffusers"
-LABELS = re.compile(r"(embedding_table|class_embedding|^token|^pooled)\.weight$")
+LABELS = re.compile(r"(embedding_table|class_embedding|\.label|^token|^pooled)\.weight$")
 """names of tensors with a row for each class"""
 
 
@@ -67,8 +67,26 @@ def build_network(record: NetworkRecord, start: str) -> nn.Module:
         kind = f"{record.network!r} for samples {list(record.shape)}"
         remedy = f"give a checkpoint of the network {kind}"
         with ModelError.about(f"start = {start!r}", remedy=remedy):
-            module.load_state_dict(store.load(Path(start))[0].state_dict())
+            trained, found = store.load(Path(start))
+            tensors = trained.state_dict()
+            if found.classes and record.classes and found.classes != record.classes:
+                tensors |= _resized_class_tables(tensors, module)
+            module.load_state_dict(tensors)
     return module
+
+
+def _resized_class_tables(tensors: Mapping[str, Tensor], module: nn.Module) -> dict[str, Tensor]:
+    """Return the `tensors` that depend on the number of classes, in the sizes of `module`.
+
+    A new class starts as "no class", the last row. Tables of a user's network start fresh.
+    """
+    tables = {}
+    for name, own in module.state_dict().items():
+        if name in tensors and len(own.shape) and len(own) != len(tensors[name]):
+            rows = torch.arange(len(own))
+            rows[min(len(own), len(tensors[name])) - 1 :] = -1
+            tables[name] = tensors[name][rows] if LABELS.search(name) else own
+    return tables
 
 
 # pretrained models

@@ -34,7 +34,7 @@ from decent.experts.folder import manifest
 from decent.experts.folder.manifest import Manifest
 from decent.experts.model import settings
 from decent.experts.model.ensemble import Ensemble
-from decent.experts.model.flow import AsVelocity, Model, inputs_on_device
+from decent.experts.model.flow import AsVelocity, Model, Relabelled, inputs_on_device
 from decent.experts.model.pretrained import tensors_of_matching_shape
 from decent.experts.model.records import (
     CONFIG,
@@ -218,7 +218,8 @@ class Pipeline:
     @property
     def classes(self) -> int:
         """The number of classes that the networks are conditioned on; 0 for none."""
-        return next((each.classes for each in self.records.values()), 0)
+        first = next((each.classes for each in self.records.values()), 0)
+        return self.manifest.classes if first and self.manifest.members else first
 
     @property
     def labels(self) -> dict[str, int]:
@@ -253,15 +254,19 @@ def open_pipeline(folder: Path, device: str = "cpu", lazy: bool = False) -> Pipe
             remedy=f"train the experts: `decent experts train {folder}`",
         )
     for name, found in records.items():
-        _check_network_fits(
-            folder, name, found, encoder, divided, next(iter(records.values())).classes
-        )
+        if not divided.members:
+            classes = next(iter(records.values())).classes
+            _check_network_fits(folder, name, found, encoder, divided, classes)
+        elif name in names and found.digest != divided.members[names.index(name)].digest:
+            message = f"{folder / name} is not the expert that {manifest.FILE} lists"
+            raise ModelError(message, remedy="copy the right one, or use `decent experts add`")
     experts: Sequence[Model]
     if lazy:
         loaders = [partial(_load_as_velocity, folder / name, device, records) for name in names]
         experts = lazily(loaders, device=device)
     else:
         experts = _load_experts(folder, names, records, device)
+    experts = [with_labels(each, divided.own_labels(k)) for k, each in enumerate(experts)]
     return Pipeline(
         experts=experts,
         router=load(folder / ROUTER, device)[0] if ROUTER in records else None,
@@ -311,6 +316,11 @@ def _load_as_velocity(folder: Path, device: str, records: dict[str, NetworkRecor
 def as_velocity(module: nn.Module, prediction: Prediction) -> nn.Module:
     """Wrap a network that predicts noise, data or v so that it returns flow-matching velocities."""
     return module if prediction == Prediction() else AsVelocity(module, prediction)
+
+
+def with_labels(expert: Model, labels: Sequence[int]) -> Model:
+    """Wrap an expert that has its own `labels`, so that it takes those of the ensemble."""
+    return Relabelled(expert, labels) if labels else expert
 
 
 def _check_network_fits(

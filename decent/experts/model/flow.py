@@ -157,6 +157,19 @@ class AsVelocity(nn.Module):
         return velocity(self.path, x0, noise, t)
 
 
+class Relabelled(nn.Module):
+    """Calls `module` with its own label for each class, `labels[c]`, which is −1 if it has none."""
+
+    def __init__(self, module: Model, labels: Sequence[int]) -> None:
+        super().__init__()
+        self.module = module
+        self.labels = [*labels, -1]  # so that −1 stays −1
+
+    def forward(self, x: Tensor, t: Tensor, condition: Tensor | None = None) -> Tensor:
+        own = None if condition is None else condition.new_tensor(self.labels)[condition]
+        return self.module(x, t, own)
+
+
 def _signal_and_noise_norm(path: Path, t: Tensor) -> Tensor:
     """Return √(α² + σ²) at t."""
     return torch.hypot(path.alpha(t), path.sigma(t))

@@ -224,7 +224,7 @@ def copy_model(start: str, folder: Path) -> None:
     Does nothing if `start` is not a diffusers model.
     """
     target = folder / PRETRAINED
-    if not is_pretrained(start):
+    if not is_pretrained(start) or start == f"{PREFIX}{target.resolve()}":
         return
     if (target / CONFIG).is_file() and read_json(target / CONFIG).get(SOURCE) == start:
         return

@@ -226,7 +226,7 @@ def draw_from_experts(
             share = torch.tensor(label_counts[k], dtype=torch.float64) / sum(label_counts[k])
             own = torch.from_numpy(rng.choice(len(share), size, p=share.numpy()))
             labels.append(own)
-        drawn.append(sample(expert, (size, *shape), condition=own, seed=start).x.cpu())
+        drawn.append(sample(expert, (size, *shape), condition=own, seed=start, batch=256).x.cpu())
     clusters = torch.repeat_interleave(torch.tensor(sizes))
     return [torch.cat(drawn), clusters, *([torch.cat(labels)] if labels else [])]
 

@@ -10,7 +10,7 @@ from typing import Any
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from decent.experts.model.records import BASELINES
+from decent.experts.model.records import BASELINES, SINGLE_MODELS
 from decent.observe.formatting import ABSENT, format_value, make_table
 
 WIDTH = 24
@@ -139,7 +139,17 @@ def _conclusion(report: Mapping[str, Any]) -> str:
         if distances[name] is not None:
             own = distances[each["strategy"]]
             lines.append(f"  its Fréchet distance is {own:.3g} against {distances[name]:.3g}")
-    if len(report["comparisons"]) < len(BASELINES):
+    usual = report["strategy"]
+    if report["frechet"] is not None:
+        strategies = [name for name in distances if name not in SINGLE_MODELS]
+        best = min(strategies, key=distances.__getitem__)
+        if distances[usual] - distances[best] > report["frechet"]["floor"]:  # which is only noise
+            lines.append(
+                f"The strategy {best} draws better than {usual}: its Fréchet distance is "
+                f"{distances[best]:.3g} against {distances[usual]:.3g}. To use it, set "
+                "sampling.strategy in settings.toml, or sample with --strategy."
+            )
+    if len(report["comparisons"]) < len(BASELINES) and not report["changed"]:
         lines.append(
             "To compare with one model at equal time and FLOPs, run `decent experts train` with "
             "--dense, and with --again to replace an earlier one."

@@ -26,6 +26,7 @@ from safetensors.torch import load_file, save
 
 from decent.errors import ConfigError, ModelError, did_you_mean
 from decent.experts.data.decoding import Tell, ignore_message
+from decent.experts.folder.staging import move_files
 from decent.experts.owners import adapters
 from decent.experts.owners.adapters import CARD, WEIGHTS, ExpertCard
 from decent.experts.owners.base import BasePipeline, PictureSize
@@ -34,7 +35,6 @@ from decent.experts.owners.router import RouterExamples, caption_vectors, load_r
 from decent.files import digests
 from decent.files.text_files import make_printable, normalise_text
 from decent.files.writing import read_stored, write_atomic, write_stored
-from decent.system import files
 
 FILE = "ensemble.json"
 ROUTER = "router.safetensors"
@@ -145,23 +145,13 @@ def combine_experts(
 
 def _commit_staged_files(folder: Path) -> None:
     """Move the files staged in .new/ into `folder`. Safe to repeat after an interruption."""
-    new = folder / NEW
-    if any(map(Path.is_symlink, (new, new / EXPERTS, folder / EXPERTS))):  # it may be anyone's
-        raise ModelError(f"{folder} has a link in place of a folder", remedy="copy its content")
-    index = _read_index_file(new)
-    (folder / EXPERTS).mkdir(exist_ok=True)
-    for name in index.experts:
-        if (new / EXPERTS / name).is_dir():
-            shutil.rmtree(folder / EXPERTS / name, ignore_errors=True)
-            files.replace(new / EXPERTS / name, folder / EXPERTS / name)
+    index = _read_index_file(folder / NEW)
+    move_files(folder, f"{NEW}/{EXPERTS}", EXPERTS)
     for name in {*_read_index_file(folder).experts} - {*index.experts}:
         shutil.rmtree(folder / EXPERTS / name, ignore_errors=True)
     if not index.router:
         (folder / ROUTER).unlink(missing_ok=True)
-    for name in (ROUTER, FILE):
-        if (new / name).is_file():
-            files.replace(new / name, folder / name)
-    shutil.rmtree(new)
+    move_files(folder, NEW, last=FILE)
 
 
 def find_experts(folder: Path) -> dict[str, Path]:

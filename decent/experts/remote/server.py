@@ -31,7 +31,7 @@ import torch
 from torch import Tensor, nn
 
 from decent.errors import ConfigError, ModelError, PeerError, describe_exception
-from decent.experts.folder import store
+from decent.experts.folder import manifest, store
 from decent.experts.model.captions import caption_shape
 from decent.experts.model.ensemble import EulerSteps
 from decent.experts.model.flow import AsVelocity, Model
@@ -425,12 +425,15 @@ def load_experts(
         )
     torch.set_num_threads(threads)
     served = {}
+    divided = manifest.read(folder) if (folder / manifest.ARRAYS).is_file() else None
     for number in numbers:
         module, record = store.load(folder / store.expert_name(number), device)
-        model = AsVelocity(module, record.prediction).eval()
+        labels = divided.own_labels(number) if divided else []
+        model = AsVelocity(store.with_labels(module, labels), record.prediction).eval()
+        classes = len(labels) or record.classes
         text = record.options.get("text")
         caption = caption_shape(text) if text else ()
-        served[number] = ServedExpert(model, record.digest, record.shape, record.classes, caption)
+        served[number] = ServedExpert(model, record.digest, record.shape, classes, caption)
     if len(shapes := {each.shape for each in served.values()}) > 1:
         raise ModelError(
             f"{folder} has experts for samples of different shapes, {sorted(shapes)}",

@@ -63,7 +63,8 @@ def ensemble_records(divided: Partition) -> dict[str, NetworkRecord]:
     experts = [*map(expert_name, range(divided.manifest.experts))]
     is_planned = divided.settings.common_steps > 0
     names = [*experts, ROUTER]
-    if any(trained[name].common if name in trained else is_planned for name in experts):
+    is_used = any(trained[name].common if name in trained else is_planned for name in experts)
+    if is_used and (is_planned or COMMON in trained):
         names.insert(0, COMMON)
     return {name: _completed(divided, name, trained.get(name)) for name in names}
 

@@ -20,10 +20,10 @@ import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
-from decent.errors import ConfigError, TaskError
+from decent.errors import ConfigError, InputError, TaskError
 from decent.experts.data.decoding import Tell, ignore_message
 from decent.experts.folder import store
-from decent.experts.folder.partition import Partition, open_partition
+from decent.experts.folder.partition import ADDED, Partition, open_partition
 from decent.experts.model import flow
 from decent.experts.model.ensemble import Ensemble, find_ensemble
 from decent.experts.model.flow import LINEAR, Model, add_noise, device_of, inputs_on_device
@@ -135,21 +135,28 @@ def evaluate(
     Raises ConfigError for strategies without such a loss or a density, and InputError if something
     is missing.
     """
+    divided = open_partition(folder)
+    members = divided.manifest.members
+    if drawn or features:
+        divided.manifest.check_unchanged("measuring the Fréchet distance")
+    if members:
+        drawn = 0
     wants_samples = drawn != 0
     _check_strategies(strategies, bits, wants_samples)
     pipeline = store.open_pipeline(folder, device)
     usual = pipeline.settings.sampling.strategy
     strategies = strategies or _default_strategies(usual, bits, wants_samples)
     chosen = usual if usual in strategies else strategies[0]
-    divided = open_partition(folder)
-    held_out = has_held_out_samples(divided)
-    if held_out:
+    held_out = bool(members) or has_held_out_samples(divided)
+    if members:
+        x, condition = _held_out_of_members(divided, count, tell)
+    elif held_out:
         x, condition, _ = held_out_samples(divided, count)
     else:
         x, condition, _ = divided.samples(divided.manifest.training()[:count])
     paired = PairedLoss(x, condition, divided.settings.seed)
     records = pipeline.records
-    singles = [name for name in (*BASELINES, store.STUDENT) if name in records]
+    singles = [name for name in (*BASELINES, store.STUDENT) if name in records and not members]
     models: dict[str, Model] = {name: store.load(folder / name, device)[0] for name in singles}
     models |= {name: pipeline.ensemble(name) for name in strategies}
     each = records[store.expert_name(0)].multiply_adds or 0
@@ -195,7 +202,7 @@ def evaluate(
         )
         row = {"name": name, **mean, "difference": difference, "frechet": distance}
         rows.append(row | {"active": active[name], "multiply_adds": cost, "bits": likely})
-    costs = training_costs(divided, records)
+    costs = training_costs(divided, {name: records[name] for name in singles})
     picture = None
     if wants_samples and are_images(divided.manifest.shape):
         shown = {row["title"]: models.get(row["name"], models[chosen]) for row in costs}
@@ -210,8 +217,10 @@ def evaluate(
         "comparisons": [
             {"name": name, "strategy": chosen, "loss": _difference(losses[chosen], losses[name])}
             for name in BASELINES
-            if name in records
+            if name in singles
         ],
+        "strategy": chosen,
+        "changed": bool(members),
         "picture": picture,
     }
 
@@ -318,6 +327,35 @@ def held_out_samples(
     own = None if test.labels is None else test.labels[rows]
     given = own if divided.settings.data.conditional else None
     return divided.latents(rows.numpy(), True), given, divided.assign(test.rows(rows), own)
+
+
+def _held_out_of_members(divided: Partition, count: int, tell: Tell) -> tuple[Tensor, Any]:
+    """Return held-out latents and labels of a changed ensemble, from all data that are here."""
+    members = divided.manifest.members
+    parts = []
+    for data in dict.fromkeys(each.data for each in members):
+        own = {k: each.cluster for k, each in enumerate(members) if each.data == data}
+        wanted = math.ceil(count * sum(divided.manifest.pi[k] for k in own))
+        try:
+            is_first = data == divided.manifest.digest
+            part = divided if is_first else open_partition(divided.folder / ADDED / data)
+            x, labels, clusters = held_out_samples(part, wanted)
+        except InputError as error:
+            tell(
+                f"no held-out samples of expert {', '.join(map(str, own))}: {error.message}",
+                lasting=True,
+            )
+            continue
+        kept = (
+            slice(None) if clusters is None else torch.isin(clusters, torch.tensor([*own.values()]))
+        )
+        parts.append((x[kept], None if labels is None else labels[kept]))
+    if not sum(len(x) for x, _ in parts):
+        raise TaskError(f"{divided.folder} has no held-out samples", remedy="restore its data")
+    latents, conditions = zip(*parts, strict=True)
+    return torch.cat(latents)[:count], None if conditions[0] is None else torch.cat(conditions)[
+        :count
+    ]
 
 
 # routers

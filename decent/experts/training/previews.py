@@ -132,12 +132,12 @@ def has_previews(settings: Settings, shape: Sequence[int]) -> bool:
 def draw_ensemble(folder: Path, device: str) -> None:
     """Draw a preview of a complete ensemble, by its experts and its router.
 
-    Does nothing if something is not trained yet, or if there is too little memory. Like other
-    previews, it may take a small part of the time that training took.
+    Does nothing if something is not trained yet, if experts were added or removed, or if there is
+    too little memory. Like other previews, it may take a small part of the time that training took.
     """
     divided = open_partition(folder)
     names = [*map(store.expert_name, range(divided.manifest.experts)), store.ROUTER]
-    if not all(store.is_trained(folder, name) for name in names):
+    if divided.manifest.members or not all(store.is_trained(folder, name) for name in names):
         return
     size_mb = sum((folder / name / store.WEIGHTS).stat().st_size for name in names) / 1e6
     if 0 < resources.free_mb() < ENOUGH_MEMORY * size_mb:  # 0: unknown

@@ -1,0 +1,235 @@
+"""Adds an expert to a trained ensemble, or removes one, without the other experts' data.
+
+New data become an ensemble of one expert, in the latent space of the old one. That expert then
+joins like one that someone else has trained. The changed ensemble is put together from links, and
+gets a new router from its experts' samples, before anything is replaced (`staging`).
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
+
+import msgspec
+import numpy as np
+from msgspec.structs import replace
+
+from decent.errors import ConfigError, ModelError, TaskError
+from decent.experts.data import cache, decoding, sources
+from decent.experts.folder import manifest, partition, staging, store
+from decent.experts.launch.parallel import run_folder
+from decent.experts.model import settings as reading
+from decent.experts.model.records import COMMON, LATENT, PRETRAINED, ROUTER, expert_name
+from decent.files import digests
+from decent.files.outputs import OutputFolder, new_folder
+from decent.files.writing import folder_lock, write_stored
+from decent.system import files
+
+Train = Callable[[Path, Sequence[str]], object]
+Progress = Callable[[], AbstractContextManager[decoding.Tell]]
+Experts = dict[Path, manifest.Member]
+SETTABLE = ("expert.", "router.", "data.options.")
+
+
+def add(folder: Path, source: str, keys: Sequence[str], train: Train, progress: Progress) -> None:
+    """Add the expert at `source`, or one trained on the data there. `keys` are those of --set."""
+    path = Path(source)
+    if (path / manifest.FILE).is_file():
+        raise ConfigError(f"{path} is an ensemble", remedy=f"give one expert: {path / 'expert_0'}")
+    if wrong := [each for each in keys if not each.startswith(SETTABLE)]:
+        raise ConfigError(f"--set {wrong[0]} is fixed", remedy=f"set {'*, '.join(SETTABLE)}*")
+    key = [source, partition.digest_of_files(source, folder), *keys]
+    with _changing(folder, key) as (work, experts):
+        settings = reading.load(folder / reading.FILE, keys)
+        if (path / store.WEIGHTS).is_file() or (path / f"{store.WEIGHTS}.index.json").is_file():
+            member = _read_expert_of_other(folder, path.resolve(), experts)
+            _check_is_new(source, member.data, member.cluster, experts)
+        else:
+            path = work.path / "data" / expert_name(0)
+            with progress() as tell:
+                digest = _partition_new_data(folder, path.parent, source, settings, experts, tell)
+            work.keep = True
+            train(path.parent, [path.name])
+            member = replace(_read_expert(path), data=digest)
+        _replace_experts(folder, work, experts | {path: member}, settings, train)
+
+
+def remove(folder: Path, number: int, train: Train) -> None:
+    """Remove the expert `number`, whose weights may be damaged or missing."""
+    with _changing(folder, [], without=expert_name(number)) as (work, experts):
+        manifest.read(folder).indices(number)  # raises if there is no such expert
+        if not experts:
+            raise ConfigError(f"that is the last expert of {folder}", remedy="add another first")
+        _replace_experts(folder, work, experts, reading.read_settings(folder), train)
+
+
+@contextmanager
+def _changing(
+    folder: Path, key: list[str], without: str = ""
+) -> Iterator[tuple[OutputFolder, Experts]]:
+    """Lock and check the ensemble. Yield a folder for the change `key`, and the experts to keep."""
+    if staging.finish_change(folder):  # a repeated removal would hit another expert
+        message = f"an interrupted change of {folder} has now been finished"
+        raise ConfigError(message, remedy="see `decent experts show` before you change it again")
+    divided = manifest.read(folder)
+    with folder_lock(folder):
+        pipeline = store.open_pipeline(folder, lazy=True)
+        if divided.text or (pipeline.classes and not divided.label_counts):
+            message = f"a new router of {folder} needs the captions or labels of all its data"
+            raise ConfigError(message, remedy="train a new ensemble")
+        kept = [name for name in map(expert_name, range(len(pipeline.pi))) if name != without]
+        for name in (COMMON, *kept, without or ROUTER, ROUTER):
+            if run_folder(folder, name).exists() or (name in kept and name not in pipeline.records):
+                raise ConfigError(f"{folder / name} is not finished", remedy="first train it fully")
+        experts = {folder / name: _read_expert(folder / name) for name in kept}
+        state = ascii([key, *experts.values(), pipeline.settings]).encode()
+        work = folder / staging.CHANGE / digests.digest_of([state]).hex()[:12]
+        with new_folder(work, "", continues=work.is_dir()) as made:
+            yield made, experts
+
+
+def _read_expert(path: Path) -> manifest.Member:
+    """Describe the expert at `path` by the manifest next to it. Raises if it is damaged."""
+    divided = manifest.read(path.parent)
+    _, record = store.load(path)
+    k = int(path.name.removeprefix("expert_"))
+    if divided.members:
+        return divided.members[k]
+    labels = (
+        zip(divided.class_names, divided.label_counts[k], strict=True) if record.classes else ()
+    )
+    return manifest.Member(record.digest, divided.digest, k, divided.sizes[k], dict(labels))
+
+
+def _read_expert_of_other(folder: Path, path: Path, experts: Experts) -> manifest.Member:
+    """Describe the expert at `path`. Raises ModelError unless it fits the ensemble in `folder`."""
+    other = store.open_pipeline(path.parent, lazy=True) if (path.parent / LATENT).is_dir() else None
+    if other is None or path.name not in map(expert_name, range(len(other.pi))):
+        needed = f"{manifest.FILE}, {manifest.ARRAYS}, {reading.FILE} and {LATENT}/"
+        raise ModelError(
+            f"{path} is no expert of an ensemble", remedy=f"give expert_K, with {needed} next to it"
+        )
+    theirs, ours = store.record(path), store.record(next(iter(experts)))
+    spaces = [
+        each.state_dict().values() for each in (other.latent, store.load_latent(folder / LATENT))
+    ]
+    first, second = (
+        digests.digest_of(each.numpy().tobytes() for each in space) for space in spaces
+    )
+    for what, is_same in (
+        ("common model", (theirs.common, theirs.base) == (ours.common, ours.base)),
+        ("latent space", (theirs.shape, first) == (ours.shape, second)),
+        (
+            "kind of condition",
+            bool(theirs.classes) == bool(ours.classes) and not other.manifest.text,
+        ),
+    ):
+        if not is_same:
+            remedy = "train it with `decent experts add`, on a copy of that ensemble"
+            raise ModelError(f"{path} has another {what} than {folder}", remedy=remedy)
+    if theirs.classes and not other.manifest.label_counts:
+        raise ModelError(f"{path} has no record of its labels", remedy="add its data instead")
+    return _read_expert(path)
+
+
+def _check_is_new(source: str, data: str, cluster: int | None, experts: Experts) -> None:
+    for path, each in experts.items():
+        if each.data == data and cluster in (None, each.cluster):
+            raise ConfigError(f"{path} has the data of {source} already", remedy="give new data")
+
+
+def _partition_new_data(
+    folder: Path,
+    own: Path,
+    source: str,
+    settings: reading.Settings,
+    experts: Experts,
+    tell: decoding.Tell,
+) -> str:
+    """Create an ensemble of one expert for the data `source` in `own`. Return the data's digest."""
+    old = reading.read_settings(folder).data.options
+    is_array = source in sources.BUILT_IN or sources.find_array_files(Path(source))
+    kept = "range" if is_array else "size"  # other options describe the old source
+    options = {k: v for k, v in settings.data.options.items() if k == kept or v != old.get(k)}
+    table = replace(settings.data, source=source, options=options, latent="none")
+    data = partition.read_data(reading.Settings(data=table), own.parent, tell)
+    _check_is_new(source, data.digest, None, experts)
+    if (own / manifest.FILE).is_file():
+        return data.digest
+    own.mkdir(exist_ok=True)
+    np.savez(own / decoding.FILE, **_fitted_arrays(data, manifest.read(folder), table.conditional))
+    start = settings.expert.start
+    if (folder / PRETRAINED).is_dir():
+        _link(folder / PRETRAINED, own / PRETRAINED)
+        start = f"diffusers:{own.resolve() / PRETRAINED}"
+    elif settings.common_steps and (common := store.record(next(iter(experts))).common):
+        store.load(folder / COMMON, digest=common)
+        start = str(folder.resolve() / COMMON)
+    alone = replace(
+        settings,
+        data=replace(table, latent=f"ensemble:{folder.resolve()}"),
+        partition=reading.PartitionTable(experts=1, method="random", features="latent"),
+        expert=replace(settings.expert, start=start),
+        common=reading.CommonTable(steps=0),
+    )
+    partition.partition(alone, own, tell)
+    return data.digest
+
+
+def _fitted_arrays(
+    data: sources.Data, divided: manifest.Manifest, has_labels: bool
+) -> partition.Arrays:
+    """Return `data` as arrays, with the channels of `divided` and its numbers for the classes."""
+    x = data.x[:]
+    if x.ndim == 4 and divided.shape[0] == 1 and (x == x[:, :1]).all():
+        x = x[:, :1]  # grey pictures are decoded with three channels
+    if x.shape[1:] != divided.shape:
+        message = f"{data.name} has samples {[*x.shape[1:]]}, but the ensemble {[*divided.shape]}"
+        raise TaskError(message, remedy="use its channels and size (--set data.options.size=N)")
+    if not has_labels:
+        return {"x": x}
+    own = data.names or [*map(str, range(data.classes))] or [Path(data.name).resolve().stem]
+    names = [*dict.fromkeys([*divided.class_names, *own])]
+    given = np.zeros(len(x), int) if data.labels is None else data.labels.numpy()
+    labels = np.array([*map(names.index, own)])[given]
+    return {"x": x, "labels": labels, "names": np.array(names[: labels.max() + 1])}
+
+
+def _replace_experts(
+    folder: Path, work: OutputFolder, experts: Experts, settings: reading.Settings, train: Train
+) -> None:
+    """Make `experts` those of the ensemble in `folder`, with a new router."""
+    new = work.path / "ensemble"
+    for k, (path, member) in enumerate(experts.items()):
+        _link(path, new / expert_name(k))
+        added = Path(partition.ADDED, member.data)
+        data = path.parent if path.is_relative_to(work.path) else folder / added
+        _link(data, new / added, expert_name(0), LATENT, PRETRAINED, "previews")
+    for name in (LATENT, PRETRAINED):
+        _link(folder / name, new / name)
+    cache.link_or_copy(folder / manifest.ARRAYS, new / manifest.ARRAYS)
+    with digests.updating_digest(new / manifest.FILE):
+        facts = manifest.read(folder).with_members([*experts.values()])
+        write_stored(new / manifest.FILE, msgspec.to_builtins(facts))
+    quiet = replace(settings.sampling, preview_every=0)
+    reading.write(replace(settings, router=replace(settings.router, start=""), sampling=quiet), new)
+    work.keep = True
+    train(new, [ROUTER])
+    store.load(new / ROUTER)  # raises if its process was stopped
+    (new / reading.FILE).unlink()
+    shutil.rmtree(new / "training", ignore_errors=True)
+    for name in (expert_name(len(experts)), partition.ADDED, "previews", "samples.png"):
+        (new / name).touch()  # what is outdated and has no successor is deleted
+    files.replace(new, folder / staging.READY)
+    staging.finish_change(folder)
+
+
+def _link(source: Path, target: Path, *ignored: str) -> None:
+    """Copy the folder `source`, if it exists, by links where that is possible."""
+    shutil.rmtree(target, ignore_errors=True)
+    for file in source.rglob("*"):
+        if file.is_file() and (inside := file.relative_to(source)).parts[0] not in ignored:
+            (target / inside).parent.mkdir(parents=True, exist_ok=True)
+            cache.link_or_copy(file, target / inside)
