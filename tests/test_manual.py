@@ -92,11 +92,11 @@ def write_files_of_reader(page: Path, folder: Path) -> None:
     shutil.copytree(ROOT / "examples", folder / "examples")
     shutil.copy(ROOT / "CHANGELOG.md", folder)
     draws = np.random.default_rng(0)
-    for label in ("cat", "dog"):
-        (folder / "photos" / label).mkdir(parents=True)
+    for label in ("photos/cat", "photos/dog", "later/fox"):
+        (folder / label).mkdir(parents=True)
         for number in range(100):
             pixels = draws.integers(256, size=(32, 32, 3), dtype=np.uint8)
-            Image.fromarray(pixels).save(folder / "photos" / label / f"{number}.png")
+            Image.fromarray(pixels).save(folder / label / f"{number}.png")
     features = draws.uniform(-1, 1, (270, 13))
     dump_svmlight_file(features, features[:, 0] > 0, str(folder / "heart_scale"), zero_based=False)
     cell = {"cell_type": "code", "metadata": {}, "source": CELL}

@@ -17,7 +17,7 @@ from decent.experts.folder.partition import open_partition, partition
 from decent.experts.model import settings
 from decent.experts.model.ensemble import Ensemble
 from decent.experts.model.sampling import bits_per_dimension, log_likelihood
-from decent.experts.output import picture_grid
+from decent.experts.output import picture_grid, tables
 from decent.experts.training.budget import multiply_adds
 from decent.experts.training.evaluation import (
     PairedLoss,
@@ -221,3 +221,19 @@ def test_labelled_images_are_compared_by_features_that_see_grain(tmp_path: Path)
         return distance(quality, images + grain) / distance(quality, images)
 
     assert effect_of_grain("") > 3 * effect_of_grain("pca:32")
+
+
+@pytest.mark.parametrize(("distance", "is_named"), [(45.0, True), (105.0, False), (200.0, False)])
+def test_the_verdict_names_a_strategy_that_draws_clearly_better(
+    distance: float, is_named: bool
+) -> None:
+    distances = {"dense": 20.0, "nucleus:0.9": 111.0, "top_k:1": distance}
+    report = {
+        "rows": [{"name": name, "frechet": each} for name, each in distances.items()],
+        "frechet": {"floor": 10.0},
+        "strategy": "nucleus:0.9",
+        "training": [], "comparisons": [], "changed": False, "picture": None,
+    }
+    verdict = tables._conclusion(report)
+    assert ("top_k:1 draws better than nucleus:0.9" in verdict) == is_named
+    assert verdict.count("draws better") == is_named

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import warnings
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from decent.experts.owners.base import BasePipeline, PictureSize
 from decent.experts.task import Expert
 from decent.learning import Trainer
 from experts import small_pipelines
+from experts.changing import pictures, succeeds, train_here
 
 diffusers = pytest.importorskip("diffusers")
 DIT = {
@@ -208,6 +210,24 @@ def test_a_common_model_may_follow_a_pretrained_one(
     expert = initial(home, 0)
     torch.testing.assert_close(expert.state_dict(), common.state_dict(), rtol=0, atol=0)
     assert all(each.requires_grad for each in expert.parameters()) == (rank == 0)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("keys", [["expert.lora=2"], ["data.conditional=true"], ["common.steps=3"]])
+def test_experts_of_a_pretrained_model_get_another(
+    models: Path, tmp_path: Path, keys: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("peft")
+    monkeypatch.setattr(import_module("decent.cli.experts"), "_train_networks", train_here)
+    monkeypatch.setattr("decent.experts.task.DRAWN_PER_EXPERT", 2)
+    divide(tmp_path, f"expert.start=diffusers:{models / 'dit'}", *keys)
+    home = tmp_path / "ensemble"
+    train_here(home, ["common"] * ("common.steps=3" in keys) + ["expert_0", "expert_1"])
+    succeeds("add", home, pictures(tmp_path / "bags", 100))
+    pipeline = open_pipeline(home)
+    assert pipeline.records["expert_2"].base == pipeline.records["expert_0"].base
+    label = ["--label", "all"] if pipeline.labels else []
+    succeeds("sample", home, "-n", "4", "--steps", "2", *label, "-o", tmp_path / "out.png")
 
 
 TEXT_MODELS = [

@@ -14,6 +14,7 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Callable
+from importlib import import_module
 from pathlib import Path
 
 import numpy as np
@@ -21,6 +22,7 @@ import PIL.Image
 import pytest
 import torch
 from cli.conftest import decent
+from experts.changing import contents, pictures, succeeds, train_here
 from experts.conftest import ensemble
 from experts.remote.serving import hosts, running_server
 from safetensors import safe_open
@@ -59,6 +61,21 @@ def test_samples_are_those_that_the_release_drew(
     expected, found = load_file(stored(release, f"{name}.safetensors")), load_file(out)
     assert found.keys() == expected.keys()
     np.testing.assert_allclose(found["x"], expected["x"], atol=1e-5)
+
+
+@pytest.mark.long(unless=["4103461-ensemble", "ef54d4cb-ensemble"])
+@pytest.mark.parametrize(("release", "name"), [*ENSEMBLES, ("4103461", "images")])
+def test_it_grows_and_shrinks(
+    stored: Stored, release: str, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(import_module("decent.cli.experts"), "_train_networks", train_here)
+    folder = stored(release, name)
+    second = contents(folder / "expert_1")
+    succeeds("add", folder, pictures(Path("noise"), 100, channels=1))
+    succeeds("remove", folder, "0")
+    assert contents(folder / "expert_0") == second
+    succeeds("sample", folder, *DRAWN[name])
+    succeeds("evaluate", folder, "-n", "20")
 
 
 @pytest.mark.long(unless=["2bbe3a4-ensemble"])

@@ -23,7 +23,7 @@ from decent.experts.launch.parallel import run_folder
 from decent.experts.model import settings as reading
 from decent.experts.model.records import COMMON, LATENT, PRETRAINED, ROUTER, expert_name
 from decent.files import digests
-from decent.files.outputs import OutputFolder, new_folder
+from decent.files.outputs import new_folder
 from decent.files.writing import folder_lock, write_stored
 from decent.system import files
 
@@ -47,10 +47,9 @@ def add(folder: Path, source: str, keys: Sequence[str], train: Train, progress: 
             member = _read_expert_of_other(folder, path.resolve(), experts)
             _check_is_new(source, member.data, member.cluster, experts)
         else:
-            path = work.path / "data" / expert_name(0)
+            path = work / "data" / expert_name(0)
             with progress() as tell:
                 digest = _partition_new_data(folder, path.parent, source, settings, experts, tell)
-            work.keep = True
             train(path.parent, [path.name])
             member = replace(_read_expert(path), data=digest)
         _replace_experts(folder, work, experts | {path: member}, settings, train)
@@ -66,9 +65,7 @@ def remove(folder: Path, number: int, train: Train) -> None:
 
 
 @contextmanager
-def _changing(
-    folder: Path, key: list[str], without: str = ""
-) -> Iterator[tuple[OutputFolder, Experts]]:
+def _changing(folder: Path, key: list[str], without: str = "") -> Iterator[tuple[Path, Experts]]:
     """Lock and check the ensemble. Yield a folder for the change `key`, and the experts to keep."""
     if staging.finish_change(folder):  # a repeated removal would hit another expert
         message = f"an interrupted change of {folder} has now been finished"
@@ -87,7 +84,11 @@ def _changing(
         state = ascii([key, *experts.values(), pipeline.settings]).encode()
         work = folder / staging.CHANGE / digests.digest_of([state]).hex()[:12]
         with new_folder(work, "", continues=work.is_dir()) as made:
-            yield made, experts
+            try:
+                yield work, experts
+            except KeyboardInterrupt:
+                made.keep = True
+                raise
 
 
 def _read_expert(path: Path) -> manifest.Member:
@@ -198,14 +199,14 @@ def _fitted_arrays(
 
 
 def _replace_experts(
-    folder: Path, work: OutputFolder, experts: Experts, settings: reading.Settings, train: Train
+    folder: Path, work: Path, experts: Experts, settings: reading.Settings, train: Train
 ) -> None:
     """Make `experts` those of the ensemble in `folder`, with a new router."""
-    new = work.path / "ensemble"
+    new = work / "ensemble"
     for k, (path, member) in enumerate(experts.items()):
         _link(path, new / expert_name(k))
         added = Path(partition.ADDED, member.data)
-        data = path.parent if path.is_relative_to(work.path) else folder / added
+        data = path.parent if path.is_relative_to(work) else folder / added
         _link(data, new / added, expert_name(0), LATENT, PRETRAINED, "previews")
     for name in (LATENT, PRETRAINED):
         _link(folder / name, new / name)
@@ -215,7 +216,6 @@ def _replace_experts(
         write_stored(new / manifest.FILE, msgspec.to_builtins(facts))
     quiet = replace(settings.sampling, preview_every=0)
     reading.write(replace(settings, router=replace(settings.router, start=""), sampling=quiet), new)
-    work.keep = True
     train(new, [ROUTER])
     store.load(new / ROUTER)  # raises if its process was stopped
     (new / reading.FILE).unlink()

@@ -131,22 +131,22 @@ def evaluate(
 
     `training` has the budgets, and `comparisons` sets each baseline against the strategy of the
     settings, or else the first one. Unless `drawn` is 0, their images are written to `PICTURE`.
+    If experts were added or removed, there are no baselines and no drawn samples.
 
     Raises ConfigError for strategies without such a loss or a density, and InputError if something
     is missing.
     """
-    divided = open_partition(folder)
-    members = divided.manifest.members
-    if drawn or features:
-        divided.manifest.check_unchanged("measuring the Fréchet distance")
-    if members:
+    _check_strategies(strategies, bits, drawn != 0)
+    pipeline = store.open_pipeline(folder, device)
+    if drawn or features or not all(map(_has_measurable_loss, strategies)):
+        pipeline.manifest.check_unchanged("comparing drawn samples")
+    if members := pipeline.manifest.members:
         drawn = 0
     wants_samples = drawn != 0
-    _check_strategies(strategies, bits, wants_samples)
-    pipeline = store.open_pipeline(folder, device)
     usual = pipeline.settings.sampling.strategy
     strategies = strategies or _default_strategies(usual, bits, wants_samples)
     chosen = usual if usual in strategies else strategies[0]
+    divided = open_partition(folder)
     held_out = bool(members) or has_held_out_samples(divided)
     if members:
         x, condition = _held_out_of_members(divided, count, tell)
