@@ -44,6 +44,7 @@ MOST = 32
 FEW = 4
 MAX_EDGES = 12
 LONGER = {
+    "steps\nshared": "steps that\nreached others",
     "started": "exchanges\nstarted",
     "skipped": "exchanges\nskipped",
     "MB\nrecv": "MB\nreceived",
@@ -297,8 +298,6 @@ def _widest_table_that_fits(workers: list[WorkerSummary], width: int, in_pairs: 
     """Return the widest table of workers that fits, or the narrowest one."""
     shown = _shown_workers(workers)
     columns = _worker_columns(shown, in_pairs)
-    if all(each.get("contribution") in (None, 1.0) for each in shown):
-        del columns["steps\nshared"]
     unlimited = make_console(width=1000)
     metrics = [name for name in columns if name.startswith("local\n")]
     optional = [*metrics[:1:-1], *OPTIONAL, *metrics[1::-1]]  # another table has their means
@@ -310,9 +309,11 @@ def _widest_table_that_fits(workers: list[WorkerSummary], width: int, in_pairs: 
     return table
 
 
-def full_table(workers: list[WorkerSummary], in_pairs: bool) -> Table:
+def full_table(workers: list[WorkerSummary], in_pairs: bool, has_loss: bool) -> Table:
     """Return a table with a row for each of these workers, and all columns of their method."""
     columns = _worker_columns(workers, in_pairs)
+    if not has_loss:
+        del columns["train\nloss"]
     return _worker_table(workers, {LONGER.get(name, name): cell for name, cell in columns.items()})
 
 
@@ -366,6 +367,8 @@ def _worker_columns(workers: list[WorkerSummary], in_pairs: bool) -> Columns:
         "MB\nrecv": partial(megabytes, "received"),
         **{f"local\n{name}": partial(measure, name) for name in metrics},
     }
+    if all(each.get("contribution") in (None, 1.0) for each in workers):
+        del columns["steps\nshared"]
     if not any(each.get("means") for each in counts):
         del columns["means"]
     if not (in_pairs or any(each["started"] or each["answered"] for each in counts)):

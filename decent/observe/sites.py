@@ -64,7 +64,7 @@ def metrics_table(summary: Summary, width: int = 1000) -> Table:
     rows = [
         ("each worker alone on its own data, mean", each_alone, ""),
         *((label, metrics, "") for label, metrics in _own_model_rows(summary).items()),
-        (merged, summary["merged"], "bold green"),
+        (merged, summary["merged"], "bold"),
         ("one machine alone, as many steps on all data", alone.get("merged"), "dim"),
         ("merged, without exchanges before", isolated.get("merged"), "dim"),
         (
@@ -149,7 +149,7 @@ def held_out_table(summary: Summary, held_out: HeldOut, width: int = 1000) -> Ta
         table = make_table(f"held-out data, {held_out['unit']}", "all", *headings)
         for each in held_out["models"]:
             losses = [each["loss"], *(each["of_workers"][me] for me in columns)]
-            style = "bold green" if each["model"] == "merged" else ""
+            style = "bold" if each["model"] == "merged" else ""
             cells = [format_metric("loss", loss) for loss in losses]
             table.add_row(labels.get(each["model"], each["model"]), *cells, style=style)
         numbers = [sum(counts.values()), *(counts[me] for me in columns)]
@@ -171,7 +171,7 @@ def sites_table(summary: Summary) -> Table:
     has_own_tests = summary["script"] or summary.get("held_out")
     table = make_table("measured by" if has_own_tests else "same test data", "", *known)
     table.columns[1].justify = "left"
-    table.columns[-1].style = "bold green"
+    table.columns[-1].style = "bold"
     for row, *values in zip(rows, *known.values(), strict=True):
         cells = [format_metric(row.name, each) for each in values]
         table.add_row(f"worker {row.worker}", row.name, *cells)

@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from io import StringIO
 from pathlib import Path
+from textwrap import fill
 from types import ModuleType
 from typing import Any
 
@@ -112,11 +113,12 @@ def panels(columns: int, rows: int = 1, width: float = 4.2, height: float = 3.3)
 
 
 def legend_above(axes: Any) -> None:
-    """Put the legend above the axes, where it hides no data."""
-    labels = axes.get_legend_handles_labels()[1]
+    """Put the legend above a figure's only axes, where it has the whole width and hides no data."""
+    handles, labels = axes.get_legend_handles_labels()
     if labels:
-        columns = max(1, 52 // (max(map(len, labels)) + 6))  # characters in a row
-        axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=columns, columnspacing=1)
+        columns = max(1, 54 // (max(map(len, labels)) + 7))  # characters in a row
+        labels = [fill(each, 44) for each in labels]
+        axes.figure.legend(handles, labels, loc="outside upper center", ncols=columns)
 
 
 def make_logarithmic(axes: Any, name: str) -> None:

@@ -20,6 +20,7 @@ from decent.observe.formatting import format_count
 
 ROUTINE = (
     "gradient",
+    "exchange",
     "request",
     "reply",
     "apply",
@@ -39,6 +40,7 @@ class Event(msgspec.Struct):
     event: str
     t: float = 0.0
     s: float = 0.0
+    began_s: float = 0.0
     steps: int = 0
     peer: int = -1
     seq: int = -1
@@ -52,7 +54,7 @@ class Event(msgspec.Struct):
 
 @dataclass
 class TracedExchange:
-    """An exchange that a worker has started.
+    """An exchange that a worker has started. In gossip it `is_mutual`: both ends trace it.
 
     `t` is when it ended, in steps. `squared` is the squared distance between the two models before
     it, ‖xᵢ − xⱼ‖², if that was recorded. `unanswered` holds the chunks without a reply.
@@ -65,6 +67,7 @@ class TracedExchange:
     t: float = 0.0
     squared: float | None = None
     unanswered: set[int] = field(default_factory=set)
+    is_mutual: bool = False
 
 
 def check_run_folder(run: Path) -> None:
@@ -100,7 +103,9 @@ def find_exchanges(trace: Iterable[Event]) -> Iterator[TracedExchange]:
     latest: dict[int, TracedExchange] = {}  # by peer
     for event in trace:
         exchange = latest.get(event.peer)
-        if event.event == "request":
+        if event.event == "exchange":
+            yield TracedExchange(event.peer, event.seq, event.began_s, event.s, is_mutual=True)
+        elif event.event == "request":
             if exchange is None or exchange.seq != event.seq:
                 if exchange is not None:
                     yield exchange

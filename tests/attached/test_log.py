@@ -15,6 +15,7 @@ from torch.optim import lr_scheduler as lr
 
 import decent
 from decent.config import Config
+from decent.files.records import Status
 from decent.inputs.script import Script
 from decent.observe.curves import read_curves
 from decent.runtime.process.attaching import names_used_with_decent
@@ -213,6 +214,83 @@ def test_it_works_with_a_gossip_and_does_not_keep_its_model(project: Project) ->
     assert not any("last logged" in each for each in run.summary["notices"])
 
 
+TRAINER = """
+import torch, decent, transformers as tf
+torch.manual_seed(0)
+class Model(torch.nn.Linear):
+    def forward(self, x, labels):
+        return {"loss": (super().forward(x) - labels).square().mean()}
+rows = [{"x": x, "labels": x.sum(0, keepdim=True)} for x in torch.randn(320, 4)]
+model = Model(4, 1)
+class Logging(tf.TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        decent.log(after=state.global_step)
+    def on_evaluate(self, *_, **__):
+        decent.log(weight=model.weight.sum(), site=0)
+args = tf.TrainingArguments("out", per_device_train_batch_size=16, eval_strategy="epoch",
+                            save_strategy="no", report_to=[], learning_rate=0.01)
+tf.Trainer(model, args, train_dataset=rows, eval_dataset=rows[:8], callbacks=[Logging]).train()
+"""
+LIGHTNING = """
+import torch, decent, lightning as L
+torch.manual_seed(0)
+class Model(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(4))
+    def training_step(self, x):
+        loss = (x @ self.weight - x.sum(1)).square().mean()
+        decent.log(before=loss)
+        return loss
+    def on_train_batch_end(self, *_):
+        decent.log(after=self.global_step)
+    def validation_step(self, x):
+        pass
+    def on_validation_epoch_end(self):
+        decent.log(weight=self.weight.sum(), site=0)
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.02)
+loaders = [torch.utils.data.DataLoader(torch.randn(rows, 4), 16) for rows in (320, 16)]
+trainer = L.Trainer(max_epochs=3, logger=False, enable_checkpointing=False, num_sanity_val_steps=0)
+trainer.fit(Model(), *loaders)
+"""
+
+
+@pytest.mark.real
+@pytest.mark.long
+@pytest.mark.parametrize("text", [TRAINER, LIGHTNING], ids=["transformers", "lightning"])
+def test_it_works_in_a_framework(project: Project, text: str) -> None:
+    run = project.launch(text, 2, "averaging=gossip")
+    found = curves(run)
+    assert found["merged_weight"] == [20, 40, 60]
+    assert not {"merged_before", "merged_after"} & found.keys()
+    assert run.summary["merged"]["weight"] == pytest.approx(float(run.merged["weight"].sum()), 1e-3)
+
+
+@pytest.mark.real
+@pytest.mark.long
+def test_a_worker_that_joins_again_logs_nothing_for_the_steps_that_it_passes(
+    project: Project,
+) -> None:
+    marks = project.folder / "marks"
+    wait = f"while not os.path.exists('{marks}/back'): time.sleep(0.05)"
+    text = script(
+        ROWS="1600",
+        AFTER_STEP="time.sleep(0.02)",
+        AFTER_EPOCH=f"if (rank, epoch) == (1, 0) and not is_back: os._exit(1)\n        {wait}",
+    )
+    text = f"import os\nis_back = os.path.exists('{marks}/back')\n{text}"
+
+    def act(statuses: list[Status]) -> None:
+        if statuses[1].get("restarts"):
+            project.mark("back")
+
+    run = project.launch(text, 2, "runtime.restarts=1", act=act, may_die=[1])
+    assert curves(run)["merged_weight"] == [0, 100, 200, 300]
+    for steps in curves(run, 1).values():
+        assert steps == sorted({*steps})
+
+
 # schedules
 
 SCHEDULE = """
@@ -275,6 +353,15 @@ def test_a_late_schedule_asks_for_the_steps_if_nothing_shows_them(project: Proje
     output = " ".join((project.folder / "command-0.txt").read_text().split())
     assert "Add --set steps=N" in output
     assert "Traceback" not in output
+
+
+@pytest.mark.real
+@pytest.mark.long
+def test_a_scheduler_of_another_length_is_named(project: Project) -> None:
+    text = script(SCHEDULER="decay = lr_scheduler.CosineAnnealingLR(optimizer, 9)")
+    run = project.launch(text, 2, "averaging=once", "schedule.intensity=late")
+    assert not run.faults
+    assert any("expected 180 steps" in each for each in run.summary["notices"])
 
 
 def test_the_length_is_that_of_the_decay() -> None:

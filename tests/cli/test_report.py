@@ -14,7 +14,9 @@ from pathlib import Path
 import pytest
 
 from cli.conftest import Engine, decent
-from decent.observe import perfetto
+from decent.observe import perfetto, style
+from decent.observe.report import markup, measures, times
+from decent.observe.report.runs import read_run
 from decent.observe.traces import Event, find_exchanges
 
 VOID = {"meta", "th", "td", "tr", "thead", "tbody", "p"}
@@ -142,6 +144,47 @@ def test_events_for_perfetto_are_paired(runs: Path, tmp_path: Path) -> None:
     steps = [each for each in told if each["ph"] == "X"]
     assert {each["pid"] for each in steps} == {0, 1, 2}
     assert all(each["dur"] >= 0 for each in steps)
+
+
+def test_the_exchanges_of_gossip_are_in_its_trace(tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    line = ["simulate", "-n", "3", "--averaging", "gossip", "--set", "steps=20", "-o", run]
+    assert decent(*line).exit_code == 0
+    assert decent("report", run, "--trace", tmp_path / "trace.json").exit_code == 0
+    told = json.loads((tmp_path / "trace.json").read_text())["traceEvents"]
+    workers = json.loads((run / "summary.json").read_text())["workers"]
+    completed = sum(each["exchanges"]["completed"] for each in workers)
+    assert sum(each["ph"] == "b" for each in told) == completed > 0
+    assert read_run(run).exchange_counts.total() == pytest.approx(completed / 2, abs=3)
+
+
+def test_the_first_line_has_the_quality_and_no_colour(runs: Path) -> None:
+    text = page(runs / "links", at=runs / "links" / "report.html").text
+    accuracy = json.loads((runs / "links" / "summary.json").read_text())["merged"]["accuracy"]
+    assert re.search(rf'"verdict ">[^<]*Result: accuracy {100 * accuracy:.1f}\s%', text)
+    assert "green" not in text
+    assert "Σ(" not in text
+    assert text.count("<h2>Training loss") == 1
+    assert text.index("audit passed") > text.index("Training loss")
+
+
+@pytest.mark.parametrize("name", ["a", "train-20270106-054250", "a-very-long-name-" * 4])
+def test_legends_are_whole(runs: Path, name: str) -> None:
+    both = [read_run(runs / "links", f"{name}{k}") for k in range(2)]
+    plots = [
+        measures.plot_results(both),
+        measures.plot_over_steps(both, measures.LOSS),
+        times.plot_time_use(both, "virtual"),
+    ]
+    with style.use_plot_style():
+        for plot in plots:
+            assert plot is not None
+            figure, axes = style.panels(1, width=markup.WIDTH, height=plot.height)
+            plot.draw(axes)
+            figure.draw_without_rendering()
+            [legend] = figure.legends
+            box = legend.get_window_extent()
+            assert 0 <= box.x0 < box.x1 <= figure.bbox.x1
 
 
 def test_incomplete_exchanges() -> None:

@@ -2,10 +2,10 @@
 
 CSS = """
 :root { color-scheme: light dark; --ground: #fff; --ink: #1c1f23; --dim: #666d75; --line: #e5e5e5;
-  --red: #b3400a; --green: #00734f; --yellow: #8a5a00; }
+  --red: #b3400a; --yellow: #8a5a00; }
 @media (prefers-color-scheme: dark) {
   :root { --ground: #17191c; --ink: #e4e6e9; --dim: #9aa1a9; --line: #383d43;
-    --red: #ff9a62; --green: #4fd3a5; --yellow: #f0b849; }
+    --red: #ff9a62; --yellow: #f0b849; }
   svg { filter: brightness(1.25); }
 }
 body { margin: 0; background: var(--ground); color: var(--ink);
@@ -15,7 +15,7 @@ h1 { font-size: 1.4rem; margin: .5rem 0; overflow-wrap: anywhere; }
 h2 { font-size: 1rem; margin: 0 0 .3rem; }
 p { margin: .3rem 0; overflow-wrap: anywhere; }
 .verdict { font-size: 1.15rem; font-weight: 600; }
-.red { color: var(--red); } .green { color: var(--green); } .yellow { color: var(--yellow); }
+.red { color: var(--red); } .yellow { color: var(--yellow); }
 .dim { color: var(--dim); } .bold { font-weight: 600; }
 .wide { overflow-x: auto; margin: .8rem 0; }
 table { border-collapse: collapse; font-size: .85rem; font-variant-numeric: tabular-nums; }

@@ -60,8 +60,7 @@ def plot_visits(runs: Runs) -> Plot | None:
         axes.set_yticks(range(len(shown)), [each.name for each in shown])
         axes.invert_yaxis()
         axes.set_xlabel("the run's step")
-        if ends:
-            axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=len(ENDS))
+        style.legend_above(axes)
 
     caption = "Each bar is a time in which a machine trained."
     return Plot("Who took part when", caption, draw, 1.4 + 0.3 * len(shown))

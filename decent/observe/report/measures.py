@@ -7,7 +7,8 @@ None if the runs have no data for its plot.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from textwrap import fill
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,6 +23,8 @@ POINTS = 80
 """the most points of a curve; each is the mean of what was measured around it"""
 SINGLE = 5
 """the most curves that are drawn one by one; of more, the median is drawn"""
+NAME_WIDTH = 20
+"""the characters in each line of a run's name on an axis"""
 LOGARITHMIC = 10.0
 """the ratio of the largest to the smallest value above which an axis is logarithmic"""
 
@@ -51,7 +54,6 @@ class OverSteps(NamedTuple):
 
 LOSS = OverSteps("Training loss", "loss", "Loss on training batches.", ("loss", "local_loss"))
 OVER_STEPS = (
-    LOSS,
     OverSteps(
         "Accuracy during training",
         "accuracy (%)",
@@ -85,6 +87,18 @@ OVER_STEPS = (
 # over the steps
 
 
+def logged_metrics(runs: Runs) -> list[OverSteps]:
+    """Return a plot for each further metric of the merged model that a script has logged."""
+    curves = (each for run in runs for each in run.curves if each.worker is not None)
+    names = dict.fromkeys(each.measure.partition("merged_")[2] for each in curves)
+    caption = "What the script has logged after its tests of the merged model."
+    return [
+        OverSteps(f"Merged model: {name}", name, caption, (f"merged_{name}",))
+        for name in names
+        if name not in ("", "accuracy")
+    ]
+
+
 def plot_over_steps(runs: Runs, plot: OverSteps) -> Plot | None:
     """Plot a metric against the workers' training steps."""
     several = len(runs) > 1
@@ -105,7 +119,7 @@ def plot_over_steps(runs: Runs, plot: OverSteps) -> Plot | None:
     if plot is LOSS and not several:
         merged_loss = runs[0].merged_metrics.get("loss")
         if merged_loss is not None:
-            caption += " The diamond is the merged model's loss on the task's test data."
+            caption += " The diamond is the merged model's loss on test data."
     first = next(iter(groups.values()))
     if len(groups) == 1 and not several and 1 < len(first) <= SINGLE:
         groups = {f"worker {runs[0].worker_name(each.worker or 0)}": [each] for each in first}
@@ -153,6 +167,9 @@ def _curves_of_metric(run: ReportedRun, measure: str) -> list[Curve]:
     found = [each for each in run.curves if each.measure == measure and len(each.steps) > 1]
     of_all = [each for each in found if each.worker is None]
     of_workers = [each for each in found if each.worker is not None]
+    if measure.startswith("merged_") and len({len(each.steps) for each in of_workers}) == 1:
+        ticks = max(each.steps for each in of_workers)  # sites test together, at unequal steps
+        of_workers = [replace(each, steps=ticks) for each in of_workers]
     return [each.without_common_start() for each in of_workers or of_all]
 
 
@@ -193,28 +210,35 @@ def _resample_curves(curves: Sequence[Curve]) -> tuple[Array, Array]:
 # at the end
 
 
+def _own_values(run: ReportedRun, name: str) -> list[float]:
+    """Return a metric of the workers' own models after their last step."""
+    workers = (each for each in run.workers if name not in each.get("measured_at", {}))
+    return [value for each in workers if (value := each["metrics"].get(name)) is not None]
+
+
 def plot_results(runs: Runs) -> Plot | None:
     """Plot the accuracy (or else the loss) of the merged model and of each worker's own model."""
     merged = [run for run in runs if run.merged_metrics]
     names = [name for run in merged for name in run.merged_metrics]
     name = next((each for each in names if "accuracy" in each), next(iter(names), ""))
     rows = [run for run in merged if run.merged_metrics.get(name) is not None]
-    if not rows:
+    own = [_own_values(run, name) for run in rows]
+    has_own = any(own)
+    if len(rows) < 2 and not has_own:
         return None
 
     def draw(axes: Any) -> None:
         for row, run in enumerate(rows):
-            metrics = [
-                worker["metrics"].get(name)
-                for worker in run.workers
-                if name not in worker.get("measured_at", {})
-            ]
-            own = [value for value in metrics if value is not None]
-            labels = ("", "") if row else ("a worker's own model", "merged model")
-            axes.plot(own, [row] * len(own), "o", color=style.BLUE, alpha=0.5, label=labels[0])
+            labels = (
+                ("", "") if row else ("a worker's own model" if has_own else "", "merged model")
+            )
+            axes.plot(
+                own[row], [row] * len(own[row]), "o", color=style.BLUE, alpha=0.5, label=labels[0]
+            )
             value = run.merged_metrics[name]
             axes.plot(value, row, "D", color=style.BLACK, markersize=8, label=labels[1])
-        axes.set_yticks(range(len(rows)), [run.name if len(runs) > 1 else "" for run in rows])
+        names = [fill(run.name, NAME_WIDTH) if len(runs) > 1 else "" for run in rows]
+        axes.set_yticks(range(len(rows)), names)
         axes.set_ylim(len(rows) - 0.5, -0.5)
         axes.tick_params("y", length=0)
         label = name.replace("_", " ")
@@ -225,4 +249,4 @@ def plot_results(runs: Runs) -> Plot | None:
         style.legend_above(axes)
 
     caption = "The workers' own models before the merge, and the merged model."
-    return Plot("Effect of the merge", caption, draw, 1.6 + 0.3 * len(rows))
+    return Plot("Effect of the merge", caption, draw, 1.5 + 0.45 * len(rows))

@@ -43,6 +43,8 @@ FEW = 12
 """A table with more rows is closed at first; a sentence names no more workers."""
 MOST = 256
 """the most rows of a table"""
+IN_HEADLINE = 3
+"""the most metrics in the first line"""
 AUDITED = 16 << 20
 """the most bytes of a run folder for which the report includes the audit"""
 
@@ -54,10 +56,15 @@ def render_report(runs: Sequence[ReportedRun]) -> str:
         previews = render_previews(run.configuration)
         first = _first_plots(run)
         plots = _plots_section(runs, without=first)
+        audit, is_alarming = _audit_paragraph(run)
         body = [*_single_run_sections(run, first), previews, plots, _configuration_section(run)]
+        body.insert(1 if is_alarming else -1, audit)
         return markup.html_document(f"Run {run.name}", "".join(body))
     body = [*_compare_runs(runs), _plots_section(runs)]
-    body += [_configuration_section(run, f"{run.name} · ") for run in runs]
+    for run in runs:
+        audit, is_alarming = _audit_paragraph(run, f"{run.name}: ")
+        body.insert(len(runs) if is_alarming else len(body), audit)
+        body.append(_configuration_section(run, f"{run.name} · "))
     return markup.html_document(f"{len(runs)} runs", "".join(body))
 
 
@@ -99,17 +106,27 @@ def _describe_merged_workers(summary: Summary) -> str:
 
 
 def _outcome_paragraph(run: ReportedRun, name: str = "") -> str:
-    """Return the outcome as a coloured paragraph."""
-    colour = "green"
+    """Return the outcome and the quality. Success has no colour, because the model may be bad."""
+    colour = ""
     if not run.summary:
         colour = "yellow"
     elif run.summary["faults"]:
         colour = "red"
-    return markup.html_paragraph(name + describe_outcome(run), f"verdict {colour}")
+    text = name + describe_outcome(run)
+    if metrics := [*run.merged_metrics.items()][:IN_HEADLINE]:
+        figures = ", ".join(f"{key} {format_metric(key, value)}" for key, value in metrics)
+        text += f" Result: {figures}.".replace(" %", "\N{NO-BREAK SPACE}%")
+    elif run.summary and run.summary["script"] and run.summary["merged_among"]:
+        text += " The quality is not known: call model.eval() and decent.log(accuracy=…)."
+    return markup.html_paragraph(text, f"verdict {colour}")
 
 
 def _uses_continuous_averaging(run: ReportedRun) -> bool:
     return run.summary is not None and run.summary["schedule"] == "continuous"
+
+
+def _plot_training_loss(runs: Sequence[ReportedRun]) -> Plot | None:
+    return machines.plot_losses(runs) or measures.plot_over_steps(runs, measures.LOSS)
 
 
 def _first_plots(run: ReportedRun) -> list[Plot]:
@@ -117,7 +134,7 @@ def _first_plots(run: ReportedRun) -> list[Plot]:
     members = machines.plot_members(run)
     if not (members or _uses_continuous_averaging(run)):
         return []
-    loss = machines.plot_losses([run]) or measures.plot_over_steps([run], measures.LOSS)
+    loss = _plot_training_loss([run])
     return [each for each in (members, loss, machines.plot_visits([run])) if each is not None]
 
 
@@ -127,7 +144,6 @@ def _single_run_sections(run: ReportedRun, first_plots: Sequence[Plot]) -> Itera
     summary = run.summary
     if not summary:
         yield machines.machines_section(run)
-        yield _audit_paragraph(run)
         return
     yield markup.html_paragraph(headline(summary))
     yield markup.html_paragraph(describe_duration(summary), "dim")
@@ -138,7 +154,6 @@ def _single_run_sections(run: ReportedRun, first_plots: Sequence[Plot]) -> Itera
     yield machines.machines_section(run)
     if first_plots:
         yield markup.html_plots(first_plots)
-    yield _audit_paragraph(run)
     faults = describe_faults(summary)
     if len(faults) > 1:  # a single one is in the outcome
         for fault in faults:
@@ -163,7 +178,7 @@ def _single_run_sections(run: ReportedRun, first_plots: Sequence[Plot]) -> Itera
     if len(members) > MOST:
         title += f" (the first {MOST})"
     in_pairs = works_on_edges(summary["averaging"])
-    table = markup.html_table(full_table(members[:MOST], in_pairs))
+    table = markup.html_table(full_table(members[:MOST], in_pairs, has_loss=not run.machines))
     yield markup.html_folding_section(title, table, len(members) <= FEW)
 
 
@@ -177,7 +192,7 @@ def _compare_runs(runs: Sequence[ReportedRun]) -> Iterator[str]:
         steps = None
         took_s: list[float | None] = [None] * len(clocks)
         if run.summary is not None:
-            steps = run.summary["steps"]
+            steps = run.summary["steps"] or max(each["steps"] or 0 for each in run.workers)
             took_s = [duration_s(run.summary, clock) for clock in clocks]
         sent = [each["bytes"]["sent"] or 0 for each in run.workers]
         table.add_row(
@@ -189,7 +204,6 @@ def _compare_runs(runs: Sequence[ReportedRun]) -> Iterator[str]:
             *(format_metric(name, run.merged_metrics.get(name)) for name in names),
         )
         yield _outcome_paragraph(run, f"{run.name}: ")
-        yield _audit_paragraph(run)
     yield markup.html_table(table)
 
 
@@ -202,8 +216,9 @@ def _plots_section(runs: Sequence[ReportedRun], without: Sequence[Plot] = ()) ->
     """Return the plots for which these runs have data, the most important first."""
     drawings = [
         machines.plot_visits(runs),
-        machines.plot_losses(runs),
+        _plot_training_loss(runs),
         measures.plot_results(runs),
+        *(measures.plot_over_steps(runs, each) for each in measures.logged_metrics(runs)),
         *(measures.plot_over_steps(runs, each) for each in measures.OVER_STEPS),
         None if _uses_continuous_averaging(runs[0]) else times.plot_traffic(runs),
         *(times.plot_time_use(runs, clock) for clock in _clocks(runs)),
@@ -226,31 +241,29 @@ def _configuration_section(run: ReportedRun, name: str = "") -> str:
     return markup.html_folding_section(title, f"{versions}<pre>{escape(run.configuration)}</pre>\n")
 
 
-def _audit_paragraph(run: ReportedRun) -> str:
+def _audit_paragraph(run: ReportedRun, name: str = "") -> tuple[str, bool]:
     """Return a paragraph with the result of the audit, or with the command if it may take long.
 
-    It is empty if the run has no ledger.
+    It is empty if the run has no ledger. Also return whether the audit has failed.
     """
     if not any(worker.ledger.exists() for worker in RunFolder(run.folder).existing_workers()):
-        return ""
+        return "", False
     command = f"decent report {shell.quote(str(run.folder))} --audit"
     size = sum(path.stat().st_size for path in run.folder.rglob("*") if path.is_file())
     if not run.summary or size > AUDITED:
         text = f"To check that every change to the models is accounted for, run: {command}"
-        return markup.html_paragraph(text, "dim")
+        return markup.html_paragraph(name + text, "dim"), False
     try:
         report = audit_run(run.folder)
     except InputError as error:
-        return markup.html_paragraph(f"The audit is not possible: {error}", "yellow")
+        return markup.html_paragraph(f"{name}The audit is not possible: {error}", "yellow"), True
     details = summarise(report)
-    if report.balanced and _uses_continuous_averaging(
-        run
-    ):  # its edges and sums mean nothing to its users
+    if report.balanced:  # `--audit` has the edges and the sums
         workers = format_count(len(report.known), "worker")
         details = "; ".join([f"audit passed: {workers}", *report.unchecked])
     result = f"is accounted for ({details})."
     models = "the models of this machine" if run.machines else "the models"
     if report.balanced:
-        return markup.html_paragraph(f"Every change to {models} {result}", "dim")
+        return markup.html_paragraph(f"{name}Every change to {models} {result}", "dim"), False
     text = f"Not every change to {models} {result} For details, run: {command}"
-    return markup.html_paragraph(text, "red")
+    return markup.html_paragraph(name + text, "red"), True

@@ -131,6 +131,10 @@ def read_run(folder: Path, name: str = "") -> ReportedRun:
     ids = [worker.me for worker in files.existing_workers()]
     timelines = {me: _read_timeline(folder, me, READ // len(ids)) for me in ids}
     known = {me: timeline for me, timeline in timelines.items() if timeline.ended_s}
+    for me, timeline in known.items():  # count each exchange of gossip at one of its ends
+        counted = {peer for peer in known if peer < me}
+        found = timeline.exchanges
+        timeline.exchanges = [e for e in found if not (e.is_mutual and e.peer in counted)]
     status: list[Status] = []
     if files.status.exists():
         status = read_stored(files.status, "status", dict[str, list[Any]])["workers"]

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from statistics import fmean
+from textwrap import fill
 from typing import Any
 
 import numpy as np
 
 from decent.files.run_folder import RunFolder
 from decent.observe import style
-from decent.observe.report.measures import Plot, Runs
+from decent.observe.report.measures import NAME_WIDTH, Plot, Runs
 from decent.observe.report.runs import ReportedRun
 from decent.observe.traces import RESTARTED
 
@@ -117,15 +118,15 @@ def plot_time_use(runs: Runs, clock: str) -> Plot | None:
                 axes.barh(range(len(rows)), widths, height, left, label=part, color=colour)
             left += widths
         ticks = range(0, len(rows), 1 + len(rows) // MOST_LABELS)
-        axes.set_yticks(ticks, [[*rows][k] for k in ticks])
+        axes.set_yticks(ticks, [fill([*rows][k], NAME_WIDTH) for k in ticks])
         axes.invert_yaxis()
         axes.set(xlabel=f"{clock} seconds", ylabel="worker" if len(runs) == 1 else "")
-        axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=4, columnspacing=1)
+        style.legend_above(axes)
 
     caption = "A step includes any wait for its exchanges."
     if any(row["waiting"] for row in rows.values()):
         caption = f"Waiting: for the worker's own communicator process. {caption}"
-    height = 1.4 + 0.22 * min(len(rows), MOST_LABELS)
+    height = 1.6 + (0.22 if len(runs) == 1 else 0.45) * min(len(rows), MOST_LABELS)
     return Plot("How workers spent their time", caption, draw, height)
 
 
@@ -208,7 +209,7 @@ def plot_events(runs: Runs) -> Plot | None:
         axes.invert_yaxis()
         axes.yaxis.get_major_locator().set_params(integer=True, min_n_ticks=1)
         axes.set(xlabel=f"{run.clock} seconds", ylabel="worker")
-        axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=2)
+        style.legend_above(axes)
 
     caption = "Each line is a worker, from its first step to its last event."
     rows = min(len(run.timelines), MOST_LABELS) + (len(found) + 1) // 2

@@ -61,6 +61,7 @@ class Edge:
     round: int = 0
     """the number of exchanges that each piece has after the present round"""
     round_step: int = -1  # the local step at which that began
+    round_s: float = 0.0  # and its time
     is_wanted: bool = False  # by a contact that waits for its round
     free_s: float = -math.inf  # when the peer's processor has time again
     delay_s: float | None = None  # of the peer's latest half, plus the offset between the clocks
@@ -238,6 +239,7 @@ class EdgeGossip:
         edge.link.on_round(self.context.clock.steps)
         edge.round = round
         edge.round_step = self.context.clock.steps
+        edge.round_s = self.context.now_s
         edge.is_wanted = False
         edge.stream.queue.clear()
         edge.stream.queue.extend(
@@ -536,6 +538,8 @@ class EdgeGossip:
         if edge.is_idle:
             context.stats.completed += 1
             context.count_exchange(edge.peer.id)
+            began_s = round(edge.round_s, 6)
+            context.trace("exchange", peer=edge.peer.id, seq=edge.round, began_s=began_s)
             if edge.peer.id in self._wait.awaited and not self._is_paused():
                 self._begin_round_if_due(edge)
 
