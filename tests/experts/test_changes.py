@@ -240,6 +240,9 @@ BAD: list[tuple[str, Callable[[], object] | None, str]] = [
     ("add ens bags", lambda: shutil.rmtree("ens/expert_1"), "expert_1 is not finished"),
     ("add ens bags", lambda: shutil.rmtree("ens/common"), "common"),
     ("add ens bags", interrupt("router"), "router is not finished"),
+    ("add ens bags", lambda: shutil.rmtree("ens/router"), "router is not finished"),
+    ("add ens bags", interrupt("dense"), "dense is not finished"),
+    ("add ens hats", damage("hats/pytorch_lora_weights.safetensors"), "no expert of an ensemble"),
     ("add ens theirs", None, "Give one expert"),
     ("add ens theirs/router", None, "no expert of an ensemble"),
     ("add ens theirs/expert_0", None, "already"),
@@ -359,6 +362,19 @@ def test_a_kill_at_any_rename_leaves_the_old_ensemble_or_the_new(
     assert last > 5
 
 
+SIGNAL_ITSELF = """
+import os, signal, sys
+from decent.experts.launch.live import TrainingsView
+name, network = sys.argv.pop(1), sys.argv.pop(1)
+def on_status(view, statuses):
+    if statuses[0]["name"] == network and (statuses[0]["step"] or statuses[0].get("pid")):
+        TrainingsView.__call__ = lambda *_: None
+        os.killpg(0, getattr(signal, name))
+TrainingsView.__call__ = on_status
+"""
+"""signals the command's process group once the worker of a network has begun"""
+
+
 @pytest.mark.real
 @pytest.mark.long(unless=["SIGINT-expert_0"])
 @pytest.mark.parametrize("network", ["expert_0", "router"])
@@ -367,16 +383,10 @@ def test_an_interrupted_command_changes_nothing_and_continues(name: str, network
     forget_data()
     before = finished()
     line = ["add", "ens", "bags"]
-    with subprocess.Popen(
-        [sys.executable, "-c", COMMAND, "experts", *line],
-        stderr=subprocess.PIPE,
-        text=True,
-        start_new_session=True,
-    ) as process:
-        assert any(f"training: {network}" in each for each in process.stderr)
-        os.killpg(process.pid, getattr(signal, name))
-        process.stderr.read()
-    assert process.returncode != 0
+    words = [sys.executable, "-c", SIGNAL_ITSELF + COMMAND, name, network, "experts", *line]
+    done = subprocess.run(words, capture_output=True, text=True, start_new_session=True)
+    assert done.returncode in (130, -getattr(signal, name)), done.stderr
+    assert (ENSEMBLE / staging.CHANGE).is_dir()
     assert finished() == before
     succeeds(*line)
     assert json.loads(decent("experts", "show", ENSEMBLE, "--json").stdout)["sizes"][2] == 16

@@ -232,7 +232,10 @@ def test_the_verdict_names_a_strategy_that_draws_clearly_better(
         "rows": [{"name": name, "frechet": each} for name, each in distances.items()],
         "frechet": {"floor": 10.0},
         "strategy": "nucleus:0.9",
-        "training": [], "comparisons": [], "changed": False, "picture": None,
+        "training": [],
+        "comparisons": [],
+        "changed": False,
+        "picture": None,
     }
     verdict = tables._conclusion(report)
     assert ("top_k:1 draws better than nucleus:0.9" in verdict) == is_named

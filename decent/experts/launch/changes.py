@@ -14,14 +14,17 @@ from pathlib import Path
 
 import msgspec
 import numpy as np
+import torch
 from msgspec.structs import replace
 
 from decent.errors import ConfigError, ModelError, TaskError
 from decent.experts.data import cache, decoding, sources
 from decent.experts.folder import manifest, partition, staging, store
+from decent.experts.folder.store import LATENT, ROUTER
 from decent.experts.launch.parallel import run_folder
 from decent.experts.model import settings as reading
-from decent.experts.model.records import COMMON, LATENT, PRETRAINED, ROUTER, expert_name
+from decent.experts.model.records import COMMON, PRETRAINED, SINGLE_MODELS, expert_name
+from decent.experts.owners.ensemble import is_owners_folder
 from decent.files import digests
 from decent.files.outputs import new_folder
 from decent.files.writing import folder_lock, write_stored
@@ -43,7 +46,7 @@ def add(folder: Path, source: str, keys: Sequence[str], train: Train, progress: 
     key = [source, partition.digest_of_files(source, folder), *keys]
     with _changing(folder, key) as (work, experts):
         settings = reading.load(folder / reading.FILE, keys)
-        if (path / store.WEIGHTS).is_file() or (path / f"{store.WEIGHTS}.index.json").is_file():
+        if any(path.glob(f"{store.WEIGHTS}*")) or is_owners_folder(path):
             member = _read_expert_of_other(folder, path.resolve(), experts)
             _check_is_new(source, member.data, member.cluster, experts)
         else:
@@ -77,8 +80,9 @@ def _changing(folder: Path, key: list[str], without: str = "") -> Iterator[tuple
             message = f"a new router of {folder} needs the captions or labels of all its data"
             raise ConfigError(message, remedy="train a new ensemble")
         kept = [name for name in map(expert_name, range(len(pipeline.pi))) if name != without]
-        for name in (COMMON, *kept, without or ROUTER, ROUTER):
-            if run_folder(folder, name).exists() or (name in kept and name not in pipeline.records):
+        for name in (*SINGLE_MODELS, *map(expert_name, range(len(pipeline.pi))), ROUTER):
+            is_missing = name in (*kept, ROUTER) and name not in pipeline.records
+            if is_missing or run_folder(folder, name).exists():
                 raise ConfigError(f"{folder / name} is not finished", remedy="first train it fully")
         experts = {folder / name: _read_expert(folder / name) for name in kept}
         state = ascii([key, *experts.values(), pipeline.settings]).encode()
@@ -98,10 +102,9 @@ def _read_expert(path: Path) -> manifest.Member:
     k = int(path.name.removeprefix("expert_"))
     if divided.members:
         return divided.members[k]
-    labels = (
-        zip(divided.class_names, divided.label_counts[k], strict=True) if record.classes else ()
-    )
-    return manifest.Member(record.digest, divided.digest, k, divided.sizes[k], dict(labels))
+    names = divided.class_names if record.classes else ()
+    labels = {name: divided.label_counts[k][c] for c, name in enumerate(names)}
+    return manifest.Member(record.digest, divided.digest, k, divided.sizes[k], labels)
 
 
 def _read_expert_of_other(folder: Path, path: Path, experts: Experts) -> manifest.Member:
@@ -109,29 +112,21 @@ def _read_expert_of_other(folder: Path, path: Path, experts: Experts) -> manifes
     other = store.open_pipeline(path.parent, lazy=True) if (path.parent / LATENT).is_dir() else None
     if other is None or path.name not in map(expert_name, range(len(other.pi))):
         needed = f"{manifest.FILE}, {manifest.ARRAYS}, {reading.FILE} and {LATENT}/"
-        raise ModelError(
-            f"{path} is no expert of an ensemble", remedy=f"give expert_K, with {needed} next to it"
-        )
+        remedy = f"give a folder expert_K, with {needed} next to it"
+        raise ModelError(f"{path} is no expert of an ensemble", remedy=remedy)
     theirs, ours = store.record(path), store.record(next(iter(experts)))
-    spaces = [
-        each.state_dict().values() for each in (other.latent, store.load_latent(folder / LATENT))
-    ]
-    first, second = (
-        digests.digest_of(each.numpy().tobytes() for each in space) for space in spaces
-    )
+    space = store.load_latent(folder / LATENT).state_dict().values()
+    is_same_space = all(map(torch.equal, other.latent.state_dict().values(), space))
+    is_conditional = bool(other.manifest.text or theirs.classes)
+    has_labels = bool(theirs.classes and other.manifest.label_counts)
     for what, is_same in (
         ("common model", (theirs.common, theirs.base) == (ours.common, ours.base)),
-        ("latent space", (theirs.shape, first) == (ours.shape, second)),
-        (
-            "kind of condition",
-            bool(theirs.classes) == bool(ours.classes) and not other.manifest.text,
-        ),
+        ("latent space", is_same_space and theirs.shape == ours.shape),
+        ("kind of labels", has_labels if ours.classes else not is_conditional),
     ):
         if not is_same:
             remedy = "train it with `decent experts add`, on a copy of that ensemble"
             raise ModelError(f"{path} has another {what} than {folder}", remedy=remedy)
-    if theirs.classes and not other.manifest.label_counts:
-        raise ModelError(f"{path} has no record of its labels", remedy="add its data instead")
     return _read_expert(path)
 
 

@@ -332,7 +332,7 @@ def held_out_samples(
 def _held_out_of_members(divided: Partition, count: int, tell: Tell) -> tuple[Tensor, Any]:
     """Return held-out latents and labels of a changed ensemble, from all data that are here."""
     members = divided.manifest.members
-    parts = []
+    parts: list[tuple[Tensor, Any]] = []
     for data in dict.fromkeys(each.data for each in members):
         own = {k: each.cluster for k, each in enumerate(members) if each.data == data}
         wanted = math.ceil(count * sum(divided.manifest.pi[k] for k in own))
@@ -340,22 +340,18 @@ def _held_out_of_members(divided: Partition, count: int, tell: Tell) -> tuple[Te
             is_first = data == divided.manifest.digest
             part = divided if is_first else open_partition(divided.folder / ADDED / data)
             x, labels, clusters = held_out_samples(part, wanted)
-        except InputError as error:
-            tell(
-                f"no held-out samples of expert {', '.join(map(str, own))}: {error.message}",
-                lasting=True,
-            )
+        except InputError:
+            numbers = ", ".join(map(str, own))
+            tell(f"no held-out samples of expert {numbers} are here", lasting=True)
             continue
-        kept = (
-            slice(None) if clusters is None else torch.isin(clusters, torch.tensor([*own.values()]))
-        )
-        parts.append((x[kept], None if labels is None else labels[kept]))
-    if not sum(len(x) for x, _ in parts):
+        rows = torch.arange(len(x))
+        if clusters is not None:  # those of removed experts are left out
+            rows = rows[torch.isin(clusters, torch.tensor([*own.values()]))]
+        parts += [(x[row], None if labels is None else labels[row]) for row in rows]
+    if not parts:
         raise TaskError(f"{divided.folder} has no held-out samples", remedy="restore its data")
-    latents, conditions = zip(*parts, strict=True)
-    return torch.cat(latents)[:count], None if conditions[0] is None else torch.cat(conditions)[
-        :count
-    ]
+    latents, conditions = zip(*parts[:count], strict=True)
+    return torch.stack(latents), None if conditions[0] is None else torch.stack(conditions)
 
 
 # routers
