@@ -266,9 +266,8 @@ def open_pipeline(folder: Path, device: str = "cpu", lazy: bool = False) -> Pipe
         experts = lazily(loaders, device=device)
     else:
         experts = _load_experts(folder, names, records, device)
-    experts = [with_labels(each, divided.own_labels(k)) for k, each in enumerate(experts)]
     return Pipeline(
-        experts=experts,
+        experts=[with_labels(experts[k], divided.own_labels(k)) for k in range(len(names))],
         router=load(folder / ROUTER, device)[0] if ROUTER in records else None,
         manifest=divided,
         settings=settings.read_settings(folder),

@@ -11,6 +11,7 @@ import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -176,7 +177,7 @@ def _partition_new_data(
 
 def _fitted_arrays(
     data: sources.Data, divided: manifest.Manifest, has_labels: bool
-) -> partition.Arrays:
+) -> dict[str, Any]:
     """Return `data` as arrays, with the channels of `divided` and its numbers for the classes."""
     x = data.x[:]
     if x.ndim == 4 and divided.shape[0] == 1 and (x == x[:, :1]).all():
