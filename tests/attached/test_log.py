@@ -15,8 +15,8 @@ from torch.optim import lr_scheduler as lr
 
 import decent
 from decent.config import Config
-from decent.files.records import Status
 from decent.inputs.script import Script
+from decent.launcher.sites.private import result_for_others
 from decent.observe.curves import read_curves
 from decent.runtime.process.attaching import names_used_with_decent
 from decent.runtime.training_process.schedulers import total_advances
@@ -163,8 +163,11 @@ def test_the_last_of_several_trainings_counts(project: Project) -> None:
 @pytest.mark.parametrize("workers", [1, 2])
 def test_each_row_is_there_once_after_a_resume(project: Project, workers: int) -> None:
     mark = project.folder / "marks" / "resumed"
-    text = script(AFTER_EPOCH=f"if epoch == 1 and not os.path.exists('{mark}'): os._exit(1)")
-    assert project.launch(text, workers, "runtime.checkpoint_every=10", may_die=[0, 1]).faults
+    text = script(
+        **BY_STEP, AFTER_EPOCH=f"if epoch == 1 and not os.path.exists('{mark}'): os._exit(1)"
+    )
+    settings = "runtime.checkpoint_every=10", "averaging=once", "schedule.intensity=late"
+    assert project.launch(text, workers, *settings, may_die=[0, 1]).faults
     project.mark("resumed")
     check_merged_metrics(project.resume(), [0, 20, 40, 60])
 
@@ -179,6 +182,21 @@ def test_other_weights_and_earlier_steps_do_not_pass_for_the_merged_model(projec
     assert run.summary["merged"].keys() == {"weight", "site", "early"}
     [notice] = run.summary["notices"]
     assert "early was last logged at step 40 of 60" in notice
+
+
+@pytest.mark.real
+@pytest.mark.long
+def test_under_opacus_other_sites_get_no_value(project: Project) -> None:
+    noised = (
+        "from opacus import GradSampleModule, optimizers; GradSampleModule(model); "
+        "optimizer = optimizers.DPOptimizer("
+        "optimizer, noise_multiplier=1, max_grad_norm=1, expected_batch_size=16)"
+    )
+    run = project.launch(script(SCHEDULER=noised, SITE="123.456"), 2)
+    assert run.summary["merged"]["site"] == pytest.approx(123.456)
+    result = (run.folder / "workers" / "0" / "result.json").read_text()
+    assert "123.456" in result
+    assert "123.456" not in result_for_others(result, is_private=False)
 
 
 WITH_GOSSIP = """
@@ -272,20 +290,13 @@ def test_it_works_in_a_framework(project: Project, text: str) -> None:
 def test_a_worker_that_joins_again_logs_nothing_for_the_steps_that_it_passes(
     project: Project,
 ) -> None:
-    marks = project.folder / "marks"
-    wait = f"while not os.path.exists('{marks}/back'): time.sleep(0.05)"
+    is_first = f"'dies' not in open('{project.run.folder}/workers/1/log.txt').read()"
     text = script(
         ROWS="1600",
-        AFTER_STEP="time.sleep(0.02)",
-        AFTER_EPOCH=f"if (rank, epoch) == (1, 0) and not is_back: os._exit(1)\n        {wait}",
+        AFTER_STEP="time.sleep(0.04)",
+        AFTER_EPOCH=f"if rank == 1 and {is_first}: print('dies', flush=True); os._exit(1)",
     )
-    text = f"import os\nis_back = os.path.exists('{marks}/back')\n{text}"
-
-    def act(statuses: list[Status]) -> None:
-        if statuses[1].get("restarts"):
-            project.mark("back")
-
-    run = project.launch(text, 2, "runtime.restarts=1", act=act, may_die=[1])
+    run = project.launch(text, 2, "runtime.restarts=1", may_die=[1])
     assert curves(run)["merged_weight"] == [0, 100, 200, 300]
     for steps in curves(run, 1).values():
         assert steps == sorted({*steps})

@@ -393,3 +393,21 @@ def test_common_random_numbers_are_equal_at_all_workers_and_after_a_resume() -> 
     peers = list(before.due(10))
     resumed.restore(before.state())
     assert [*peers, *resumed.due(20)] == [*made[0].values()]
+
+
+def test_progress_is_0_before_the_first_yield() -> None:
+    assert View.of(UNEVEN, 0, seed=0, steps=40).progress == 0
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_an_agenda_that_waits_for_its_length_can_be_restored(has_begun: bool) -> None:
+    first, second = (Agenda(Window(0.5), View.of(UNEVEN, 0, 0), waits=True) for _ in range(2))
+    assert not [*first.due(2.0)]
+    if has_begun:
+        first.begin(100)
+        assert not [*first.due(49.0, 0.49)]
+        assert [*first.due(70.0, 0.7)]
+    second.restore(first.state())
+    for agenda in () if has_begun else (first, second):
+        agenda.begin(100)
+    assert [*first.due(100.0, 1.0)] == [*second.due(100.0, 1.0)] != []
