@@ -143,7 +143,8 @@ def test_the_plots_of_a_page_are_readable(home: Path) -> None:
             figure.draw_without_rendering()
             low, high = axes.get_ylim()
             assert sum(low <= tick <= high for tick in axes.get_yticks()) >= 3
-            assert not axes.get_legend().get_window_extent().overlaps(axes.bbox)
+            [legend] = figure.legends
+            assert not legend.get_window_extent().overlaps(axes.bbox)
             if axes.get_yscale() == "log":
                 assert "accuracy" not in kind.axis
                 assert high / low < 1e6
