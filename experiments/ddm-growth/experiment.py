@@ -5,11 +5,11 @@ All training is done by the commands of `decent experts`, whose processor time i
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -33,6 +33,17 @@ RATES = (0.008, 0.0008)
 """for fine-tuning: the experts' learning rate, and a tenth of it"""
 BEFORE = "seven classes"
 ADDED = "after add"
+TIMED = """
+import contextlib, ctypes, os, subprocess, sys
+ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER
+code = subprocess.call(sys.argv[1:], stdout=subprocess.DEVNULL)
+with contextlib.suppress(ChildProcessError):
+    while True:
+        os.wait()
+print(os.times().children_user + os.times().children_system)
+sys.exit(code)
+"""
+"""prints a command's processor time on Linux, with that of workers that are not its children"""
 
 
 def eight_classes(data: sources.Data, count: int) -> sources.Data:
@@ -44,15 +55,11 @@ def eight_classes(data: sources.Data, count: int) -> sources.Data:
 
 def command(folder: Path, *arguments: str) -> float:
     """Run `decent experts` in `folder`. Return the processor seconds of all its processes."""
-    before = os.times()
-    line = [sys.executable, "-m", "decent", "experts", *arguments]
+    line = [sys.executable, "-c", TIMED, sys.executable, "-m", "decent", "experts", *arguments]
     done = subprocess.run(line, cwd=folder, capture_output=True, text=True, check=False)
     if done.returncode:
         raise RuntimeError(done.stderr)
-    after = os.times()
-    return (
-        after.children_user + after.children_system - before.children_user - before.children_system
-    )
+    return float(done.stdout)
 
 
 def train_all(home: Path, data: sources.Data, keys: list[str]) -> dict[str, tuple[Path, float]]:
@@ -98,25 +105,29 @@ def measure(settings: dict[str, Any], progress: Callable[[str, float], None]) ->
     classifier = fit_classifier(data, settings["classifier_steps"], settings["seed"])
     figures: dict[str, Any] = {"table": [], "pictures": {}, "changed files": 0}
     rises = []
-    for number, conditional in enumerate(settings["conditional"]):
-        kind = "with labels" if conditional else "without labels"
-        progress(f"training {kind}", number / len(settings["conditional"]))
-        keys = [f"seed={settings['seed']}", f"data.conditional={str(conditional).lower()}"]
-        with TemporaryDirectory() as scratch:
-            home = Path(scratch)
-            models = train_all(home, data, keys + settings["settings"])
+    with TemporaryDirectory() as scratch, ThreadPoolExecutor() as threads:
+        trainings = {}
+        for conditional in settings["conditional"]:
+            home = Path(scratch, "with labels" if conditional else "without labels")
+            home.mkdir()
+            keys = [f"seed={settings['seed']}", f"data.conditional={str(conditional).lower()}"]
+            trainings[home] = threads.submit(train_all, home, data, keys + settings["settings"])
+        for number, (home, training) in enumerate(trainings.items()):
+            progress(f"training {home.name}", number / len(trainings))
+            rows = {}
+            pictures = figures["pictures"][home.name] = {}
+            for name, (folder, seconds) in training.result().items():
+                row, pictures[name] = judge(folder, test, classifier, settings["drawn"])
+                rows[name] = row
+                cells = {key: f"{row[key]:.{0 if '%' in key else 4}f}" for key in row}
+                cells["seconds"] = f"{seconds:.0f}"
+                figures["table"].append({"ensemble": home.name, "model": name, **cells})
             for file in (home / "seven").glob("expert_*/*"):
                 after = home / "grown" / file.relative_to(home / "seven")
                 figures["changed files"] += file.read_bytes() != after.read_bytes()
-            rows = {}
-            pictures = figures["pictures"][kind] = {}
-            for name, (folder, seconds) in models.items():
-                row, pictures[name] = judge(folder, test, classifier, settings["drawn"])
-                rows[name] = {"ensemble": kind, "model": name, **row, "seconds": round(seconds)}
-        figures["table"] += rows.values()
-        rises.append(rows[ADDED]["loss, old classes"] / rows[BEFORE]["loss, old classes"] - 1)
-        if conditional:
-            figures["bags on request"] = rows[ADDED]["bags, %"] / 100
+            rises.append(rows[ADDED]["loss, old classes"] / rows[BEFORE]["loss, old classes"] - 1)
+            if home.name == "with labels":
+                figures["bags on request"] = rows[ADDED]["bags, %"] / 100
     return figures | {"largest rise": max(rises)}
 
 
@@ -142,9 +153,9 @@ def judge(
     losses = PairedLoss(pipeline.latent.encode(test.rows(slice(None))), known(test.labels))(model)
     bags = classifier(draw(torch.full((drawn,), BAG))).argmax(1) == BAG
     row = {
-        "loss, old classes": round(losses[test.labels < BAG].mean().item(), 4),
-        "loss, bags": round(losses[test.labels == BAG].mean().item(), 4),
-        "bags, %": round(100 * bags.float().mean().item()),
+        "loss, old classes": losses[test.labels < BAG].mean().item(),
+        "loss, bags": losses[test.labels == BAG].mean().item(),
+        "bags, %": 100 * bags.float().mean().item(),
     }
     return row, draw(torch.arange(len(NAMES)).repeat_interleave(COLUMNS)).tolist()
 
