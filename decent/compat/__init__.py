@@ -27,7 +27,7 @@ from typing import Any
 
 from decent.errors import DamagedFile, NewerFormat
 
-FORMAT = 9
+FORMAT = 10
 """the format version of all files that this release writes"""
 KEY = "format"
 """the key of the format version in a table, a JSON object or a checkpoint"""
