@@ -62,7 +62,7 @@ class Recovery:
         self._snapshots: dict[int, ModelSnapshot] = {}  # by the peer that reads it
         self._cut_off_from: set[int] = set()  # peers that have forgotten what this worker lacks
         self._keeps = False  # its parameters, when it has read a model
-        self._had = 0  # updates, before it began to catch up
+        self._had = 0  # the most updates before it took any back, until it has caught up
         self._began_s = math.inf  # the present transfer, of updates or of the model
         self._counts_from_s = -math.inf  # when this worker may have a weight again after it
         self._led_s = -math.inf  # when a peer was last known that does not catch up itself
@@ -151,7 +151,7 @@ class Recovery:
         """Keep the parameters apart until the common model has the peers' updates."""
         self._replica.catches_up = True
         self._keeps = True
-        self._had = sum(self._replica.history.counts)
+        self._had = max(self._had, sum(self._replica.history.counts))
         self._led_s = self._context.now_s
         self._began_s = max(0.0, self._context.now_s)
 
@@ -162,13 +162,18 @@ class Recovery:
         for other in self._replica.others.values():
             other.is_ignored |= other.status is not None and breaks.has_forked(other.status)
 
+    @property
+    def _is_led(self) -> bool:
+        """Whether a peer with the same common model is known that does not catch up itself."""
+        statuses = self._replica.statuses(same_root=True)
+        return any(each.complete and not each.catches_up for each in statuses)
+
     def _has_caught_up(self) -> bool:
         replica = self._replica
         if not replica.complete:
             return False
         statuses = replica.statuses(same_root=True)
-        is_led = any(each.complete and not each.catches_up for each in statuses)
-        if is_led:
+        if self._is_led:
             self._led_s = self._context.now_s
         elif self._context.now_s < self._led_s + self._context.limits.dead_s:
             return False
@@ -193,7 +198,11 @@ class Recovery:
         if self._replica.catches_up and self._replica.complete:
             self._replica.catches_up = False
             self._replica.caught_up_s = self._context.now_s
-            self._go_on(None, kept=self._keeps and not self._context.staleness.is_behind)
+            # Without a leader, the common model may still lack all that was taken back.
+            if self._is_led:
+                self._keeps &= not self._context.staleness.is_behind
+                self._had = 0
+            self._go_on(None, kept=self._keeps)
             self._keeps = False
 
     def _go_on(self, source: m.Status | None, kept: bool) -> None:
