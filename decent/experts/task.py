@@ -103,7 +103,7 @@ def training_config(
 
 def _check_can_train(folder: Path, name: str) -> None:
     """Raise ConfigError if `name` would be trained on a partition that the ensemble has left."""
-    if name != ROUTER:
+    if name != ROUTER and (folder / manifest.FILE).exists():
         manifest.read(folder).check_unchanged(f"training {name}")
 
 
