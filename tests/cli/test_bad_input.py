@@ -56,7 +56,7 @@ BAD = {
         ["dev", "chaos", "--set", "merge=apart", "--set", "schedule=never"],
         ["the workers of this run do not exchange", "models are merged"],
     ),
-    "script to simulate": (["simulate", "no.py"], ["no.py", "decent launch"]),
+    "script to simulate": (["simulate", "no.py"], ["no.py", "no such file"]),
     "no workers": (["launch", "-n", "0"], ["workers = 0", ">= 1"]),
     "not as many workers": (
         ["launch", "-n", "3", "--set", "topology.name=ring16"],

@@ -124,13 +124,12 @@ def test_a_missing_module_is_reported(here: Path, engine: Engine) -> None:
     assert list(here.iterdir()) == []
 
 
-def test_a_script_is_not_simulated(here: Path, engine: Engine) -> None:
+def test_chaos_takes_no_script(here: Path, engine: Engine) -> None:
     Path("own.toml").write_text('[script]\nfile = "train.py"\n')
     Path("train.py").write_text("")
-    for command in ("simulate", "dev chaos"):
-        done = decent(*command.split(), "own.toml")
-        assert done.exit_code == 2
-        assert "decent launch" in done.stderr
+    done = decent("dev", "chaos", "own.toml")
+    assert done.exit_code == 2
+    assert "decent launch" in done.stderr
 
 
 def test_settings_after_a_script_cause_a_warning(here: Path, engine: Engine) -> None:
