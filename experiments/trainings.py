@@ -15,10 +15,10 @@ from torch.nn.functional import avg_pool2d, cross_entropy
 
 from decent.learning.shards import divide_by_class
 from decent.model.vector import bind_to_vector, to_vector
-from decent.runtime.attached.step_size import StepSize
 from decent.schedule import stream
 from decent.tasks.gpt import GPT
 from decent.tasks.text import BYTES
+from decent.user_scripts.step_size import StepSize
 from decent.worker.slots import Array
 
 

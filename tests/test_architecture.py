@@ -31,6 +31,8 @@ LAYERS = [
     {"model", "transport"},
     {"learning", "merge_files"},
     {"runtime"},
+    {"user_scripts"},
+    {"process"},
     {"tasks"},
     {"simulation"},
     {"integrations", "launcher", "observe"},
@@ -43,10 +45,7 @@ LAYERS = [
 """Lowest first: each may import those below it, not those beside it."""
 ANYTHING = {"testing", "", "__main__"}  # the public tools of tests; the package itself, lazily
 INNER_LAYERS = {
-    "runtime": [
-        *("data", "shared", "communicator", "world", "training_process"),
-        *("attached", "replay", "process"),
-    ],
+    "runtime": ["data", "shared", "communicator", "world", "training_process", "replay"],
     "experts": [
         *("extras", "data", "model", "output", "encoding", "folder", "training"),
         *("owners", "task", "launch", "remote", "export"),
@@ -56,8 +55,8 @@ INNER_LAYERS = {
 RANK = {name: rank for rank, layer in enumerate(LAYERS) for name in layer}
 
 TORCH = {
-    *("model", "learning", "merge_files", "tasks", "runtime", "simulation"),
-    *("experts", "integrations", "plan", "dev", "result"),
+    *("model", "learning", "merge_files", "tasks", "runtime", "user_scripts", "process"),
+    *("simulation", "experts", "integrations", "plan", "dev", "result"),
 }
 BELOW_TORCH = ["topology", "schedule", "dynamics", "merge", "worker", "transport", "config"]
 
@@ -178,7 +177,7 @@ def test_no_module_imports_itself_through_others() -> None:
         ("matplotlib", {"observe", "experts", "result"}),
         ("xxhash", {"files", "worker", "experts"}),
         ("pickle", set()),
-        ("cloudpickle", {"config", "runtime"}),
+        ("cloudpickle", {"config", "runtime", "process"}),
     ],
 )
 def test_heavy_libraries_are_imported_only_where_allowed(library: str, rooms: set[str]) -> None:
@@ -228,7 +227,7 @@ def test_import_decent_is_light() -> None:
 def test_the_communicator_starts_without_torch() -> None:
     folders = PACKAGE / "runtime" / "communicator", PACKAGE / "runtime" / "shared"
     modules = [module_of(file) for file in FILES if file.parent in folders]
-    loaded = _loaded_after(f"import decent.runtime.process.communicator_main, {', '.join(modules)}")
+    loaded = _loaded_after(f"import decent.process.communicator_main, {', '.join(modules)}")
     assert {"zmq", "numpy"} <= loaded
     assert not loaded & {"torch", "sklearn", "scipy", "networkx", "click", "rich"}
 
@@ -249,6 +248,6 @@ def test_the_code_is_formatted() -> None:
 
 def test_the_launcher_starts_without_torch() -> None:
     loaded = _loaded_after(
-        "import decent.launcher.supervisor, decent.runtime.process.entry, decent.cli.run"
+        "import decent.launcher.supervisor, decent.process.entry, decent.cli.run"
     )
     assert not loaded & {"torch", "sklearn", "matplotlib"}

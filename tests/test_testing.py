@@ -30,7 +30,8 @@ from decent.testing import (
     step_faults,
 )
 from decent.topology import Link, family
-from decent.worker import Worker, codecs
+from decent.worker import Worker
+from decent.worker.codes import codecs
 
 PAIR = family("line", 2)
 LIMITS = Limits(chunk=8, window=2, dead_s=12.0, start_s=20.0, alone=True)

@@ -34,7 +34,7 @@ from decent.launcher.sites.private import is_private
 from decent.launcher.sites.secret import secret_of_site
 from decent.launcher.worker_process import ENDED, STARTING, UnseenPrograms, WorkerProcess
 from decent.merge import sets
-from decent.runtime.process import entry
+from decent.process import entry
 from decent.runtime.shared.assignment import WorkerAssignment
 from decent.runtime.shared.endpoints import NOT_STARTED, SLOW_START, Endpoint, Endpoints
 from decent.runtime.shared.processes import stop_signals_as_interrupts

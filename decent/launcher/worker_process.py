@@ -17,7 +17,7 @@ from decent.errors import ConfigError, InputError, InputWarning
 from decent.files.records import PartLimits, Status
 from decent.files.run_folder import WorkerFolder
 from decent.inputs.credentials import hide_in_arguments
-from decent.runtime.process.failure import describe_last_output
+from decent.process.failure import describe_last_output
 from decent.runtime.shared.processes import INTERRUPTED
 from decent.system.children import Child
 from decent.system.fork_server import UNKNOWN

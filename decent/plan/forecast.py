@@ -28,9 +28,9 @@ from decent.system.resources import peak_mb
 from decent.topology import Link, Topology, recommended_rate
 from decent.topology.capacity import VALUE_BITS, exchange_times, merge_s
 from decent.topology.edges import Edge
-from decent.worker import Limits, codecs, spanning_trees
-from decent.worker.codecs import Codec
-from decent.worker.codes import dense, sparse
+from decent.worker import Limits, spanning_trees
+from decent.worker.codes import codecs, dense, sparse
+from decent.worker.codes.codecs import Codec
 from decent.worker.continuous import budget, sender
 from decent.worker.means.intervals import PARTS
 

@@ -2,7 +2,7 @@
 
 All simulators measure their curve and end a run in `simulation/simulated_run.py`. A real run copies
 its parameters at a few steps, and measures them after the merge, so that its seconds and bytes are
-those of the training (`runtime/process/curve.py`). `simulation/unused.py` says which keys a run
+those of the training (`process/curve.py`). `simulation/unused.py` says which keys a run
 does not use, and a test tries every key with every method.
 """
 

@@ -25,7 +25,7 @@ from decent.errors import RuntimeFault
 from decent.system import FAST_PATHS
 from decent.system.signals import SIGNALS
 
-PRELOADED = "decent.runtime.process.warm"
+PRELOADED = "decent.process.warm"
 """the module that the server imports"""
 MAX_SOCKET_FOLDER = 60
 """characters in the name of a folder for sockets: the system allows some 100 for a socket's path"""

@@ -22,7 +22,8 @@ from decent.inputs import finder, numbers, trust
 from decent.system import WINDOWS
 from decent.topology import Topology
 from decent.topology.capacity import CHUNK
-from decent.worker import Limits, RunSettings, codecs
+from decent.worker import Limits, RunSettings
+from decent.worker.codes import codecs
 from decent.worker.context import SiteLimits
 from decent.worker.gossip.compressor import Compressed
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from decent.worker.checkpoint import CheckpointSpan, Tree, consistent_cut
-from decent.worker.codecs import Codec
+from decent.worker.codes.codecs import Codec
 from decent.worker.context import Limits, LocalPeers
 from decent.worker.ledger.ledger import Ledger
 from decent.worker.means.reduction import TreeAllReduce, spanning_trees

@@ -41,7 +41,7 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from decent.worker.codecs import EncodedChunk
+from decent.worker.codes.codecs import EncodedChunk
 from decent.worker.context import Context, Limits
 from decent.worker.wire.messages import Probe
 

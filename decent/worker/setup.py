@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from decent.schedule import Continuous, Schedule
-from decent.worker.codecs import Codec, Sign
+from decent.worker.codes.codecs import Codec, Sign
 from decent.worker.context import Context, Limits, LocalPeers, Record
 from decent.worker.costs import RunLoop, run_here
 from decent.worker.deferred import DeferredWork

@@ -15,8 +15,8 @@ from trainings import small_problem
 
 from decent.learning.scaled_rates import lr_scaling_power
 from decent.model.vector import Layout
-from decent.runtime.attached.step_size import GradientNorm, StepSize
 from decent.schedule import stream
+from decent.user_scripts.step_size import GradientNorm, StepSize
 from decent.worker import Worker
 
 STRAY = 0.2

@@ -25,7 +25,7 @@ import virtual_workers
 from trainings import Cell, loss_together
 
 from decent.learning import scaled_rates
-from decent.runtime.attached.step_size import StepSize
+from decent.user_scripts.step_size import StepSize
 from decent.worker.continuous import drift, replica, shares, step_size
 from experiments.tools.reproduce.provenance import describe_commit
 

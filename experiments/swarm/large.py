@@ -16,7 +16,8 @@ from decent.schedule import stream
 from decent.testing import Cluster, Network, Pace, StepClock
 from decent.topology import Link
 from decent.transport import configured
-from decent.worker import Packet, codecs
+from decent.worker import Packet
+from decent.worker.codes import codecs
 from decent.worker.wire import frames
 
 STEP_S = 10.0

@@ -1,7 +1,7 @@
 import pytest
 from torch import Tensor
 
-from decent.runtime.attached.catching_up.past import READERS, Past, observe_reads
+from decent.user_scripts.fast_forward.past import READERS, Past, observe_reads
 
 pytest.register_assert_rewrite("attached.compare")
 

@@ -18,9 +18,9 @@ from importlib import import_module as lib
 from itertools import count, product
 from pathlib import Path
 
-from decent.runtime.attached.files import OwnFiles
 from decent.system import WINDOWS
 from decent.system.shell import quote
+from decent.user_scripts.files import OwnFiles
 
 
 def append(path, n):

@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch import nn
 
-from decent.runtime.attached.choice import SplitMode, choose_step_split
-from decent.runtime.attached.loaders import LoaderUsage
-from decent.runtime.attached.losses.tracker import LossTracker
+from decent.user_scripts.choice import SplitMode, choose_step_split
+from decent.user_scripts.loaders import LoaderUsage
+from decent.user_scripts.losses.tracker import LossTracker
 
 
 def flat(count: int, **options: bool) -> list[nn.Module]:

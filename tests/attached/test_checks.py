@@ -8,7 +8,7 @@ from real.runs import Project
 from attached.compare import LONG_STEPS, Comparison
 from attached.scripts import Habits
 from attached.test_loops import LOSS, PLAIN, changed
-from decent.runtime.attached import agreement, own_steps
+from decent.user_scripts import agreement, own_steps
 
 pytestmark = pytest.mark.real
 LOADER = "toy.loader('shuffled', 8)"

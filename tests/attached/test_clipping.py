@@ -9,8 +9,8 @@ import pytest
 import torch
 from torch.nn import utils
 
-from decent.runtime.attached import hooks
-from decent.runtime.attached.step_size import OwnRule
+from decent.user_scripts import hooks
+from decent.user_scripts.step_size import OwnRule
 
 WAYS = {
     "by norm": lambda weight, limit: utils.clip_grad_norm_(weight, limit),

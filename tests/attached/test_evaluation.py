@@ -9,8 +9,8 @@ import pytest
 import torch
 from torch import nn
 
-from decent.runtime.attached.evaluation import DividedEvaluation
-from decent.runtime.attached.model import ScriptModel
+from decent.user_scripts.evaluation import DividedEvaluation
+from decent.user_scripts.model import ScriptModel
 from decent.worker.parts.slices import WHOLE
 
 

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.real
 SCRIPT = """
 import glob, gzip, json, logging, os, shutil, sys, tempfile, numpy, torch, safetensors.torch
 from pathlib import Path
-from decent.runtime.attached.files import OwnFiles
+from decent.user_scripts.files import OwnFiles
 if sys.argv[1:]:
     OwnFiles(lambda: None).begin(Path(sys.argv[1]), Path(sys.argv[1], "hidden"), is_main=False)
 seen = []
@@ -58,7 +58,7 @@ print(json.dumps(seen))
 LISTING = """
 import glob, json, os, shutil, sys
 from pathlib import Path
-from decent.runtime.attached.files import OwnFiles
+from decent.user_scripts.files import OwnFiles
 if sys.argv[1:]:
     OwnFiles(lambda: None).begin(Path(sys.argv[1]), Path(sys.argv[1], "hidden"), is_main=False)
 Path("out/checkpoint-1").mkdir(parents=True)

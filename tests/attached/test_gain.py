@@ -14,10 +14,10 @@ import torch
 from torch.utils.data import DataLoader
 
 from decent.observe.sooner import describe_speedup
-from decent.runtime.attached.agreement import StepAgreement
-from decent.runtime.attached.loaders import LoaderTracker
-from decent.runtime.attached.samplers import width_of
 from decent.system import LINUX
+from decent.user_scripts.agreement import StepAgreement
+from decent.user_scripts.loaders import LoaderTracker
+from decent.user_scripts.samplers import width_of
 from decent.worker.parts.chooser import PartChooser, TimedStep
 from decent.worker.parts.positions import PeerProgress
 from decent.worker.parts.slices import WHOLE, Grid

@@ -10,7 +10,7 @@ from real.runs import Project
 pytestmark = pytest.mark.real
 OVERFLOWS = """
 import torch
-from decent.runtime.attached.step_size import _RecentGradients
+from decent.user_scripts.step_size import _RecentGradients
 
 def advance(self, original=_RecentGradients.advance):
     rows = original(self)

@@ -16,9 +16,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer, lr_scheduler
 from torch.utils.data import DataLoader, Dataset
 
-from decent.runtime.attached.catching_up import handover, repeats
-from decent.runtime.attached.catching_up.handover import NamedStates, State, decode, encode
-from decent.runtime.attached.catching_up.repeats import RepeatedSteps
+from decent.user_scripts.fast_forward import handover, repeats
+from decent.user_scripts.fast_forward.handover import NamedStates, State, decode, encode
+from decent.user_scripts.fast_forward.repeats import RepeatedSteps
 
 PLAIN = st.none() | st.booleans() | st.integers(-(2**63), 2**63) | st.text()
 VALUES = st.recursive(

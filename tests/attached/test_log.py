@@ -18,7 +18,7 @@ from decent.config import Config
 from decent.inputs.script import Script
 from decent.launcher.sites.private import result_for_others
 from decent.observe.curves import read_curves
-from decent.runtime.process.attaching import names_used_with_decent
+from decent.process.attaching import names_used_with_decent
 from decent.runtime.training_process.schedulers import total_advances
 from decent.runtime.world import World
 

@@ -16,9 +16,9 @@ from torch import Tensor, nn
 from torch.nn import functional as f
 from torch.utils.checkpoint import checkpoint
 
-from decent.runtime.attached.losses import tracker
-from decent.runtime.attached.losses.history import COMPARISONS
-from decent.runtime.attached.losses.tracker import LossTracker
+from decent.user_scripts.losses import tracker
+from decent.user_scripts.losses.history import COMPARISONS
+from decent.user_scripts.losses.tracker import LossTracker
 
 SIZE = 16
 """also the width of the model, so that no axis can be recognised by its length"""

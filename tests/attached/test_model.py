@@ -4,7 +4,7 @@ from unittest.mock import patch
 
 from torch import nn
 
-from decent.runtime.attached.model import ScriptModel
+from decent.user_scripts.model import ScriptModel
 
 
 def test_a_model_is_not_searched_again_for_each_of_its_modules() -> None:

@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch.overrides import TorchFunctionMode
 
-from decent.runtime.attached import step_size
-from decent.runtime.attached.step_size import GradientNorm, StepSize, note_overflow
+from decent.user_scripts import step_size
+from decent.user_scripts.step_size import GradientNorm, StepSize, note_overflow
 
 SHARE = 1 / 8
 STEPS = 24

@@ -13,7 +13,7 @@ from real.runs import Project
 from real.test_hosts import run_of, start_host
 
 from decent.launcher.rendezvous import RendezvousAddress
-from decent.runtime.attached import overlap
+from decent.user_scripts import overlap
 from decent.worker.parts.chooser import PartChooser, TimedStep
 from decent.worker.parts.slices import Grid
 from decent.worker.wire.messages import Offer
@@ -198,7 +198,7 @@ def test_a_model_is_compiled_once_unless_the_script_wants_fixed_shapes(project: 
 
 TESTS_AT_THE_END = """
 import time, torch
-from decent.runtime.attached import training
+from decent.user_scripts import training
 from decent.worker.parts.speedup import Speedup
 
 # Whether the steps give an estimate depends on the load. Here they have saved 100 s.

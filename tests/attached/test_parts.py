@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from decent.runtime.attached.step_size import StepSize
+from decent.user_scripts.step_size import StepSize
 
 
 @pytest.mark.parametrize("share", [1, 0.5, 0.2])

@@ -19,11 +19,11 @@ from torch.utils.data import DataLoader
 
 from decent.files.run_folder import RunFolder
 from decent.files.script_logs import ResumedLogs
-from decent.runtime.attached.catching_up import past as pasts
-from decent.runtime.attached.catching_up.handover import NamedStates, State
-from decent.runtime.attached.catching_up.held_tensors import HeldTensors
-from decent.runtime.attached.catching_up.past import Past
-from decent.runtime.attached.catching_up.saved_models import (
+from decent.user_scripts.fast_forward import past as pasts
+from decent.user_scripts.fast_forward.handover import NamedStates, State
+from decent.user_scripts.fast_forward.held_tensors import HeldTensors
+from decent.user_scripts.fast_forward.past import Past
+from decent.user_scripts.fast_forward.saved_models import (
     is_plain_data,
     latest_of_each_series,
     open_saved_model,

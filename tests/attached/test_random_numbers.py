@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch.utils import data
 
-from decent.runtime.attached.random_numbers import draws_only_at_start
+from decent.user_scripts.random_numbers import draws_only_at_start
 
 SAMPLES: Any = range(100)
 

@@ -111,7 +111,7 @@ def test_a_large_database_gets_each_row_once(project: Project) -> None:
     script = changed(
         Habits().script(),
         "step = 0",
-        "step = 0\nfrom decent.runtime.attached import files\nfiles.LARGE_DATABASE = 0\n"
+        "step = 0\nfrom decent.user_scripts import files\nfiles.LARGE_DATABASE = 0\n"
         "log = __import__('sqlite3').connect('log.db', isolation_level=None)\n"
         "log.execute('create table if not exists epochs (number)')",
         *(

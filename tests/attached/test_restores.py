@@ -7,7 +7,7 @@ from real.runs import Project
 
 from attached.compare import Comparison
 from attached.test_loops import changed, press_ctrl_c_at
-from decent.runtime.attached.restores import RestoreDetector
+from decent.user_scripts.restores import RestoreDetector
 
 START = """
 import copy, torch, toy

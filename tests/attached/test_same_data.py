@@ -9,7 +9,7 @@ from attached.compare import Comparison
 from attached.test_checks import LOADER
 from attached.test_loops import PLAIN, changed
 from decent.errors import InputError
-from decent.runtime.attached import agreement
+from decent.user_scripts import agreement
 
 pytestmark = pytest.mark.real
 OTHER_SPLIT = """

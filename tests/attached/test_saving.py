@@ -18,7 +18,7 @@ pytestmark = pytest.mark.real
 BEGIN = """
 import ctypes, os, sqlite3, subprocess, sys
 from pathlib import Path
-from decent.runtime.attached import files
+from decent.user_scripts import files
 def begin(*callbacks):
     files.OwnFiles(*callbacks).begin(Path("run"), Path("run/hidden"), is_main=False)
 """

@@ -9,8 +9,8 @@ import torch
 from real.runs import Project
 
 from attached.compare import Comparison
-from decent.runtime.attached.catching_up.past import Past
-from decent.runtime.attached.sums.passes import PassSums
+from decent.user_scripts.fast_forward.past import Past
+from decent.user_scripts.sums.passes import PassSums
 
 SIZE = 16
 BATCHES = 40
@@ -118,7 +118,7 @@ def figure_of(past: Past, habit: str, part: int, seed: int) -> tuple[float, str]
 
 @pytest.fixture(autouse=True)
 def only_the_loop_is_own_code(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("decent.runtime.attached.sums.variables.is_own_file", "train.py".__eq__)
+    monkeypatch.setattr("decent.user_scripts.sums.variables.is_own_file", "train.py".__eq__)
 
 
 @pytest.mark.parametrize("part", [4, 8, 13])

@@ -17,7 +17,7 @@ from attached.compare import Comparison
 from attached.scripts import Habits
 from attached.test_loops import PLAIN, changed, press_ctrl_c_at
 from decent.learning.fingerprint import fingerprint_of_attributes
-from decent.runtime.attached import agreement
+from decent.user_scripts import agreement
 
 LOADER = "toy.loader('shuffled', 8)"
 SOURCES = """

@@ -9,8 +9,8 @@ from real.runs import Project
 
 from attached.compare import Comparison
 from attached.test_loops import AT_BATCH, PLAIN, changed
-from decent.runtime.attached.division import STALLED
 from decent.runtime.shared.waiting import IF_STUCK
+from decent.user_scripts.division import STALLED
 
 pytestmark = pytest.mark.real
 IMPATIENT = """
@@ -75,7 +75,7 @@ def test_a_stalled_main_process_is_awaited_and_named(
 
 
 SLOW_FIRST_STEP = """
-from decent.runtime.attached import main_process
+from decent.user_scripts import main_process
 main_process.PATIENCE_S = 0.0
 main_process.here().asked_for_rank.clear()  # toy reads its rank only for its notes
 slow_forward = toy.Sums.forward

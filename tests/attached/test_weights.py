@@ -57,7 +57,7 @@ def test_a_converted_model_is_the_merged_one(project: Project, save: str, averag
 @pytest.mark.real
 def test_a_save_that_gets_no_mean_fails_the_run(project: Project) -> None:
     gives_up = """
-from decent.runtime.attached.meetings import MeansOnDemand
+from decent.user_scripts.meetings import MeansOnDemand
 MeansOnDemand._wait_for_mean = lambda self: 0.0
 """
     both = Comparison(project, gives_up + UNTESTED)

@@ -28,7 +28,7 @@ from decent.observe.audit.balance import audit
 from decent.runtime.shared import checkpoint_files
 from decent.schedule import stream
 from decent.worker import checkpoint as trees
-from decent.worker import codecs
+from decent.worker.codes import codecs
 from formats import RELEASES
 from formats.conftest import Stored
 

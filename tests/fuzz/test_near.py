@@ -20,7 +20,7 @@ from decent.files.writing import write_json
 from decent.runtime.shared.endpoints import Endpoint, Endpoints
 from decent.transport.shared import ArenaLocation, PeerArena, SharedPayloads, machine_id
 from decent.transport.zeromq import ZeroMQ
-from decent.worker import codecs
+from decent.worker.codes import codecs
 
 from . import mutations
 from .mutations import Tally

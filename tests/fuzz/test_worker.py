@@ -21,7 +21,8 @@ from decent.observe.audit.balance import audit
 from decent.schedule import Continuous, Poisson, stream
 from decent.testing import Cluster, Limits, Network, cluster
 from decent.topology import Link, family
-from decent.worker import Driver, Packet, RunSettings, UniformClock, Worker, codecs
+from decent.worker import Driver, Packet, RunSettings, UniformClock, Worker
+from decent.worker.codes import codecs
 from decent.worker.ledger.entries import Entry
 from decent.worker.means.reductions import MAX_EARLY
 from decent.worker.wire import messages as m

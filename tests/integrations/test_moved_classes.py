@@ -14,7 +14,7 @@ from attached.test_loops import PLAIN
 from real.runs import Project
 
 from decent.errors import ConfigError
-from decent.runtime.process.attaching import FRAMEWORKS
+from decent.process.attaching import FRAMEWORKS
 from decent.runtime.shared import moved_classes, patching
 from decent.runtime.shared.moved_classes import CLASSES, OPACUS
 from integrations.test_patches import IMITATED, check_undivided

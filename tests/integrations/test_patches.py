@@ -18,10 +18,10 @@ from attached.test_loops import PLAIN, changed
 from real.runs import Project
 
 from decent.errors import ConfigError
-from decent.integrations.attached import accelerate, keras
-from decent.runtime.attached import hooks
-from decent.runtime.process import attaching
+from decent.process import attaching
 from decent.runtime.shared import patching
+from decent.user_scripts import hooks
+from decent.user_scripts.frameworks import accelerate, keras
 
 RANKS = "__init__ is_global_zero global_rank local_rank"
 CLIPPING = "clip_grad_norm_ clip_grad_value_"
@@ -120,7 +120,7 @@ def attach(module: str, monkeypatch: pytest.MonkeyPatch) -> Callable[[], Patches
         imitate(library, monkeypatch)
     imported = import_module(module)
     if module != "torch":
-        import_module(f"decent.integrations.attached.{attaching.FRAMEWORKS[module]}")
+        import_module(f"decent.user_scripts.frameworks.{attaching.FRAMEWORKS[module]}")
     patches: Patches = set()
     monkeypatch.setattr(patching, "missing", [])
     monkeypatch.setitem(vars(patching), "setattr", lambda *given: patches.add(given[:2]))

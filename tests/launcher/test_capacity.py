@@ -12,7 +12,7 @@ from cli.conftest import decent
 from decent.config import Config, RuntimeTable
 from decent.errors import ConfigError
 from decent.launcher.capacity import check_capacity, memory_mb, open_files, startup_time_s
-from decent.runtime.process.reports import send_status
+from decent.process.reports import send_status
 from decent.system import resources
 from decent.topology import family
 from decent.topology.links import with_links

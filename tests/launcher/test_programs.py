@@ -17,7 +17,7 @@ from decent.cli.launch import config_and_script
 from decent.errors import ConfigError
 from decent.inputs.script import Script
 from decent.launcher.friends.invitation import OfferedRun
-from decent.runtime.process.launchers import script_in_command
+from decent.process.launchers import script_in_command
 from launcher.jobs import Job, Statuses, config
 
 TRAINING = """

@@ -20,7 +20,7 @@ from decent.inputs import notebook
 from decent.inputs.script import IN_WORKER, Script
 from decent.launcher.agreement import LaunchSettings
 from decent.launcher.friends.invitation import OfferedRun
-from decent.runtime.process.attaching import names_used_in_file
+from decent.process.attaching import names_used_in_file
 from notebooks.common import make_notebook, write_notebook
 
 SOURCES = st.text(st.sampled_from("x=1 é\n\t%!#'\\"), max_size=20)

@@ -105,7 +105,7 @@ def test_a_plain_notebook_needs_no_ipython(tmp_path: Path) -> None:
 import sys
 sys.modules["IPython"] = None
 from decent.inputs.script import Script
-from decent.runtime.process.program import run_main
+from decent.process.program import run_main
 Script(file="a.ipynb").check()
 run_main(Script(file="a.ipynb"))
 """

@@ -68,7 +68,7 @@ class Child(Fork):
 
 
 def serve(connection: socket.socket) -> None:
-    from decent.runtime.process.communicator_main import main
+    from decent.process.communicator_main import main
 
     children: dict[int, Fork] = {}
     while True:

@@ -20,9 +20,9 @@ print(torch._inductor.config.max_autotune, torch.compiler.config.job_id)
 """
 
 
-@pytest.mark.long(unless=["import decent.runtime.process.warm"])
+@pytest.mark.long(unless=["import decent.process.warm"])
 @pytest.mark.real
-@pytest.mark.parametrize("before", ["", "import decent.runtime.process.warm"])
+@pytest.mark.parametrize("before", ["", "import decent.process.warm"])
 def test_they_apply_although_torch_is_loaded(before: str) -> None:
     done = subprocess.run([sys.executable, "-c", before + SCRIPT], capture_output=True, text=True)
     assert done.stdout.split() == ["0", "True", "True", "7"], done.stderr

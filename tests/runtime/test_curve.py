@@ -16,9 +16,9 @@ from decent.errors import RuntimeFault
 from decent.files import journal
 from decent.learning import Trainer
 from decent.model.vector import to_vector
+from decent.process import curve
+from decent.process.curve import CurveRecorder, Vector
 from decent.runtime import world
-from decent.runtime.process import curve
-from decent.runtime.process.curve import CurveRecorder, Vector
 
 STEPS = 20
 

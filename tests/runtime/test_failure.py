@@ -13,7 +13,7 @@ import pytest
 from decent.errors import ConfigError
 from decent.files.run_folder import RunFolder
 from decent.launcher.worker_process import WorkerProcess
-from decent.runtime.process import child
+from decent.process import child
 
 CATCH = "try: {}\nexcept Exception as error: {}"
 LIKE_HYDRA = "print('Set the environment variable HYDRA_FULL_ERROR=1'); sys.exit(1)"

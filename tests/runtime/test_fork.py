@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from decent.files import streams
-from decent.runtime.process import communicator_main
+from decent.process import communicator_main
 from decent.system import helper
 from decent.system.fork import Fork
 from decent.topology import family
@@ -91,7 +91,7 @@ def test_communicators_in_forks_exchange_like_others(tmp_path: Path) -> None:
 
 TRAINING = """
 import os, subprocess, sys, time
-from decent.runtime.process import communicator_main
+from decent.process import communicator_main
 from decent.system import helper
 helper.fork_early(communicator_main.main)
 subprocess.Popen(["sleep", "60"], close_fds=False)  # may hold the channel open

@@ -160,7 +160,7 @@ def member(rank: int, store: str, said: Connection) -> None:
 def test_merge_in_a_process_group_is_the_weighted_mean(tmp_path: Path) -> None:
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["decent.runtime.process.warm"])
+    context.set_forkserver_preload(["decent.process.warm"])
     ends = [context.Pipe() for _ in range(2)]
     store = str(tmp_path / "store")
     pair = [context.Process(target=member, args=(r, store, ends[r][1])) for r in (0, 1)]

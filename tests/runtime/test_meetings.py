@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from decent.runtime.attached import meetings
+from decent.user_scripts import meetings
 from decent.worker import Limits
 
 

@@ -19,8 +19,8 @@ import decent
 from decent.config import load
 from decent.errors import ConfigError, TaskError
 from decent.inputs.script import Script
+from decent.process import environment
 from decent.runtime import world
-from decent.runtime.process import environment
 from decent.runtime.world import World
 
 

@@ -15,9 +15,9 @@ import torch
 from decent import config
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_json
-from decent.runtime.process import threads
-from decent.runtime.process.environment import before_import_of_torch
-from decent.runtime.process.threads import WorkerThreads
+from decent.process import threads
+from decent.process.environment import before_import_of_torch
+from decent.process.threads import WorkerThreads
 from decent.runtime.world import World
 from decent.system import resources
 

@@ -15,13 +15,13 @@ import torch
 import decent
 from decent.files.records import Status
 from decent.files.run_folder import RunFolder
-from decent.runtime.attached.main_process import LocalBarriers
-from decent.runtime.attached.meetings import MeansOnDemand, ModelSyncPoints
-from decent.runtime.process import ranks
+from decent.process import ranks
 from decent.runtime.shared import answers, communicator_process, waiting
 from decent.runtime.training_process import phases, preparing
 from decent.runtime.world import World, set_current
 from decent.system.locks import PathLock
+from decent.user_scripts.main_process import LocalBarriers
+from decent.user_scripts.meetings import MeansOnDemand, ModelSyncPoints
 from decent.worker import Limits
 
 pytestmark = pytest.mark.timeout(20)

@@ -21,8 +21,9 @@ from decent.runtime.shared.network_model import Network
 from decent.schedule import EVERYONE, Agenda, Contact, Neighbour, View, get, stream
 from decent.simulation.cluster import Cluster
 from decent.topology import Link, Topology, family
-from decent.worker import Limits, Worker, codecs
+from decent.worker import Limits, Worker
 from decent.worker.checkpoint import copy
+from decent.worker.codes import codecs
 from decent.worker.pace import StepClock
 
 GALLERY = Path(__file__).parents[2] / "examples/gallery.py"

@@ -19,7 +19,7 @@ from decent.config import Config
 from decent.errors import ConfigError
 from decent.launcher.capacity import check_gpus
 from decent.plan import machine
-from decent.runtime.process.environment import set_environment, show_own_gpu
+from decent.process.environment import set_environment, show_own_gpu
 from decent.runtime.world import World
 from decent.system import cards, jobs
 from system.imitated_cards import imitate_cards

@@ -16,8 +16,9 @@ from decent.observe.audit.balance import audit
 from decent.schedule import Agenda, Everyone, Poisson, View, Window, stream
 from decent.testing import Cluster, Limits, Network, Pace, cluster, contacts, fault_scripts, graphs
 from decent.topology import Link, family
-from decent.worker import CheckpointSpan, StepClock, UniformClock, Worker, codecs, consistent_cut
+from decent.worker import CheckpointSpan, StepClock, UniformClock, Worker, consistent_cut
 from decent.worker import checkpoint as trees
+from decent.worker.codes import codecs
 from decent.worker.means.intervals import PeriodicAveraging
 
 from .common import Scattered, at_rest, examples, same, talking, with_invariant

@@ -10,7 +10,7 @@ from decent.observe.audit.balance import audit
 from decent.schedule import Poisson, stream
 from decent.testing import cluster
 from decent.topology import family
-from decent.worker import codecs
+from decent.worker.codes import codecs
 
 from .ledgers import Ledgers, as_written
 

@@ -11,10 +11,10 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.worker import codecs
-from decent.worker.codecs import Codec
+from decent.worker.codes import codecs
+from decent.worker.codes.codecs import Codec
+from decent.worker.codes.quantizer import Quantizer
 from decent.worker.pairs import halves
-from decent.worker.quantizer import Quantizer
 from worker.common import examples
 
 SPARSE = [codecs.get("topk", share=share, bits=bits) for share in (0.01, 0.3) for bits in (2, 4, 8)]

@@ -16,7 +16,8 @@ from decent.observe.audit.balance import audit
 from decent.schedule import Poisson
 from decent.testing import Guard, Limits, Network, cluster, occupy
 from decent.topology import Link, family
-from decent.worker import StepClock, codecs
+from decent.worker import StepClock
+from decent.worker.codes import codecs
 from decent.worker.deferred import LATEST_S, MAX_QUEUED, SOONEST_S, DeferredWork
 from decent.worker.instrument import Instrument
 

@@ -17,7 +17,8 @@ from decent.schedule import Contact, Never, Poisson, View
 from decent.schedule import get as get_schedule
 from decent.testing import Limits, Network, SameMachine, cluster, cut, kill
 from decent.topology import Link, Topology, family
-from decent.worker import Driver, Packet, RunSettings, UniformClock, Worker, codecs
+from decent.worker import Driver, Packet, RunSettings, UniformClock, Worker
+from decent.worker.codes import codecs
 from decent.worker.wire import messages as m
 
 from .common import Scattered

@@ -17,7 +17,8 @@ from decent.observe.audit.render import summarise
 from decent.schedule import Poisson, stream
 from decent.testing import Cluster, Limits, Network, StepClock, cluster
 from decent.topology import Link, Topology, family
-from decent.worker import Worker, codecs
+from decent.worker import Worker
+from decent.worker.codes import codecs
 from decent.worker.costs import Costs
 from decent.worker.gossip.exchanges import EdgeGossip
 from decent.worker.ledger.entries import Entry

@@ -15,7 +15,8 @@ from decent.observe.audit.balance import audit
 from decent.schedule import Everyone, Poisson
 from decent.testing import Limits, Network, Pace, cluster, cut, fault_scripts, graphs, kill, rejoin
 from decent.topology import Link, family
-from decent.worker import Packet, Worker, codecs
+from decent.worker import Packet, Worker
+from decent.worker.codes import codecs
 from decent.worker.means.intervals import MERGE_ERROR
 from decent.worker.means.reduction import FIRST_MEAN
 from decent.worker.wire import messages as m

@@ -12,7 +12,8 @@ from decent.dynamics import Diloco, Gossip
 from decent.schedule import Everyone, Never, Poisson
 from decent.testing import Cluster, Network, StepClock, cluster
 from decent.topology import Link, family
-from decent.worker import Worker, codecs
+from decent.worker import Worker
+from decent.worker.codes import codecs
 from decent.worker.wire.messages import Part, Training
 
 from .test_gossip import LIMITS, STEP, VALUES, learn, models

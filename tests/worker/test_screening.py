@@ -19,7 +19,8 @@ from decent.observe.audit.balance import audit
 from decent.schedule import Everyone
 from decent.testing import Cluster, Limits, Network, Pace, cluster, kill, pause, rejoin, resume
 from decent.topology import Link, family
-from decent.worker import Packet, Worker, codecs
+from decent.worker import Packet, Worker
+from decent.worker.codes import codecs
 from decent.worker.means import screening
 from decent.worker.pace import StepClock
 from decent.worker.wire import frames

@@ -14,7 +14,7 @@ from decent.schedule import Continuous, Everyone, Never, Poisson
 from decent.testing import Cluster, Fault, Limits, Network, Pace, cluster, cut, pause
 from decent.topology import Link, family
 from decent.worker import StepClock, Worker
-from decent.worker.codecs import Sign
+from decent.worker.codes.codecs import Sign
 from decent.worker.peers.staleness import Staleness
 from decent.worker.wire.messages import Part, Training
 

@@ -10,7 +10,7 @@ from decent.errors import RuntimeFault
 from decent.files.records import Status
 from decent.files.run_folder import RunFolder
 from decent.launcher.worker_process import ENDED
-from decent.runtime.process.failure import last_line
+from decent.process.failure import last_line
 
 
 class RunStalled(RuntimeFault):

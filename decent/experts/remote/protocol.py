@@ -62,7 +62,7 @@ class Message(
     seq: Count = 0
 
 
-class Hello(Message, frozen=True):
+class Hello(Message, tag="hello", frozen=True):
     """The first message of a caller, which asks for the served experts."""
 
 
@@ -94,7 +94,7 @@ class Captioned(Velocity, frozen=True, kw_only=True):
     captions: Digests
 
 
-class Missing(Message, frozen=True, kw_only=True):
+class Missing(Message, tag="missing", frozen=True, kw_only=True):
     """The server's reply that it lacks some captions: the caller sends them and retries."""
 
     captions: Digests
@@ -104,11 +104,11 @@ class Caption(Message, frozen=True):
     """A caption that the host has asked for, as the tensor `caption`."""
 
 
-class Answer(Message, frozen=True):
+class Answer(Message, tag="answer", frozen=True):
     """The server's reply to a request, with the predicted velocities as the tensor `u`."""
 
 
-class Refuse(Message, frozen=True, kw_only=True):
+class Refuse(Message, tag="refuse", frozen=True, kw_only=True):
     """The server's reply that it rejects a request, with the reason."""
 
     reason: Annotated[str, msgspec.Meta(max_length=2000)]

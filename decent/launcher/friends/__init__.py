@@ -4,7 +4,7 @@ No machine of such a run is special once it has begun. `invited` connects each o
 a machine join with only the token.
 
 An invitation is made by observation. The worker that invites notes which files Python opens while
-its script starts (`runtime/process/opened_files.py`). Those are the settings to send, and the
+its script starts (`process/opened_files.py`). Those are the settings to send, and the
 libraries to install; import statements add the modules that are loaded later. Data go through the
 relay in a stream of their own (`transport/bulk.py`), which keeps the link's queue short, so that
 updates do not wait behind it.

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from decent.errors import RuntimeFault
 from decent.launcher.friends.requirements import RequiredLibrary, Requirements, is_version_pin
-from decent.runtime.process.failure import last_line
+from decent.process.failure import last_line
 from decent.runtime.shared.project import SITE_FOLDERS
 from decent.system import WINDOWS, torch_build
 

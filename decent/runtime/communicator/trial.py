@@ -15,7 +15,7 @@ from decent.schedule import Continuous, Poisson
 from decent.topology import family
 from decent.topology.capacity import CHUNK
 from decent.worker import Driver, Limits, RunSettings, Worker
-from decent.worker.codecs import Sign
+from decent.worker.codes.codecs import Sign
 from decent.worker.context import LocalPeers
 from decent.worker.costs import Costs, RunLoop
 from decent.worker.ledger.ledger import Ledger

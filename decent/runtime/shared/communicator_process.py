@@ -52,7 +52,7 @@ STILL_S = 10.0
 """added to `dead_s`: how long a communicator may make no progress while training does"""
 END_S = 60.0
 """how long a communicator may take to write its files and end"""
-MAIN = "decent.runtime.process.communicator_main:main"
+MAIN = "decent.process.communicator_main:main"
 
 
 def _plain_number(number: Any) -> Any:

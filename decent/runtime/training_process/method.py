@@ -31,7 +31,7 @@ from decent.schedule import (
 )
 from decent.topology import Topology
 from decent.transport.configured import make_codec
-from decent.worker.codecs import Codec
+from decent.worker.codes.codecs import Codec
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,7 @@ from torch import Tensor
 
 from decent.errors import ConfigError
 from decent.simulation.rounds.encoding import Encoding
-from decent.worker.codecs import Codec, Sign, TopK
+from decent.worker.codes.codecs import Codec, Sign, TopK
 from decent.worker.codes.tensors import Shapes
 
 Ints = NDArray[np.int64]

@@ -12,7 +12,7 @@ import torch
 from decent.simulation.rounds.encoding import top_k
 from decent.simulation.rounds.problem import Problem, Round, check_option
 from decent.topology.varying import static
-from decent.worker.codecs import Sign
+from decent.worker.codes.codecs import Sign
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from decent.errors import ProtocolError
-from decent.worker.codecs import Array, Codec, DType, EncodedChunk, Sign, TopK
+from decent.worker.codes.codecs import Array, Codec, DType, EncodedChunk, Sign, TopK
 from decent.worker.codes.tensors import Shapes, Tensors
 from decent.worker.gossip.compressor import Compressed, describe_large_error
 

@@ -27,7 +27,7 @@ from decent.learning.objective import Objective
 from decent.learning.step_timer import StepTimer
 from decent.learning.trainer import torch_seed
 from decent.model.vector import Layout, load_vector, to_vector
-from decent.runtime.process.curve import CurveRecorder, MeasuredGossip
+from decent.process.curve import CurveRecorder, MeasuredGossip
 from decent.runtime.training_process.method import ExchangeMethod
 from decent.runtime.training_process.session import PeerSession
 from decent.schedule import Never
@@ -38,7 +38,7 @@ from decent.simulation.rounds.run import check_averaging, mixing_matrices, summa
 from decent.simulation.rounds.trial import check_own_row
 from decent.topology import Topology
 from decent.transport.configured import make_codec
-from decent.worker import codecs
+from decent.worker.codes import codecs
 
 
 @contextmanager

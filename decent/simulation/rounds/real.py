@@ -17,7 +17,7 @@ from decent.simulation.rounds.channel import (
     weighted_mean,
 )
 from decent.simulation.rounds.encoding import Encoding, numpy_dtype
-from decent.worker.codecs import Array, Codec
+from decent.worker.codes.codecs import Array, Codec
 from decent.worker.codes.tensors import Shapes
 from decent.worker.parcels import LAST_LABEL
 

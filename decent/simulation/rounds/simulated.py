@@ -28,7 +28,7 @@ from decent.simulation.rounds.channel import (
 )
 from decent.simulation.rounds.encoding import Encoding, numpy_dtype
 from decent.topology import Link, Topology
-from decent.worker.codecs import Codec
+from decent.worker.codes.codecs import Codec
 from decent.worker.codes.tensors import Shapes
 
 Floats = NDArray[np.float64]

@@ -28,7 +28,7 @@ from typing import NamedTuple
 import numpy as np
 
 from decent.errors import ProtocolError
-from decent.worker.codecs import RAW_DEFLATE
+from decent.worker.codes.codecs import RAW_DEFLATE
 from decent.worker.codes.dense import MOST_ZEROS, loops
 from decent.worker.codes.tensors import Block
 from decent.worker.costs import RunLoop, run_here

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from decent.errors import ConfigError, ProtocolError, describe_exception
-from decent.worker.codecs import Array, Sign
+from decent.worker.codes.codecs import Array, Sign
 from decent.worker.codes.tensors import Block
 from decent.worker.wire.messages import checksum
 

@@ -27,8 +27,8 @@ import numpy as np
 
 from decent.compat.gossip import edge_in_pieces
 from decent.errors import ConfigError, ProtocolError
-from decent.worker.codecs import Codec
 from decent.worker.codes import dense, sparse
+from decent.worker.codes.codecs import Codec
 from decent.worker.codes.coder import Coded, Coder
 from decent.worker.codes.common import LARGEST, UNIT, CommonModel, Vector
 from decent.worker.codes.dense import Changes

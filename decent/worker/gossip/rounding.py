@@ -24,7 +24,7 @@ from functools import cached_property
 
 import numpy as np
 
-from decent.worker.codecs import RAW_DEFLATE, DType, EncodedChunk
+from decent.worker.codes.codecs import RAW_DEFLATE, DType, EncodedChunk
 from decent.worker.codes.common import LARGEST, UNIT, CommonModel
 from decent.worker.continuous.replica import Replica
 from decent.worker.gossip.exchanges import EdgeGossip

@@ -10,7 +10,7 @@ from functools import cached_property
 import numpy as np
 
 from decent.errors import ProtocolError
-from decent.worker.codecs import Codec, DType, EncodedChunk
+from decent.worker.codes.codecs import Codec, DType, EncodedChunk
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 

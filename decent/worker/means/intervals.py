@@ -34,7 +34,7 @@ import msgspec
 import numpy as np
 
 from decent.dynamics.outer import ANCHOR, MOMENTUM
-from decent.worker.codecs import Codec
+from decent.worker.codes.codecs import Codec
 from decent.worker.means.changes import ModelChangeMonitor
 from decent.worker.means.encoding import Encoding
 from decent.worker.means.reduction import FIRST_MEAN, TreeAllReduce

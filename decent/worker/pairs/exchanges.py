@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 
 from decent.errors import ProtocolError, RuntimeFault
-from decent.worker.codecs import EncodedChunk
+from decent.worker.codes.codecs import EncodedChunk
 from decent.worker.context import Context
 from decent.worker.flow import SendWindow
 from decent.worker.pairs.mixing import NOT_FINITE, ChunkMixer, PayloadOverwritten

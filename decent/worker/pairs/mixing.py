@@ -12,7 +12,7 @@ from functools import partial
 import numpy as np
 
 from decent.errors import ProtocolError, RuntimeFault
-from decent.worker.codecs import Codec, EncodedChunk, as_values
+from decent.worker.codes.codecs import Codec, EncodedChunk, as_values
 from decent.worker.context import Context
 from decent.worker.pace import RateMeter
 from decent.worker.slots import SLICE, Array, Slots

@@ -1,6 +1,6 @@
 """Decide which part of each step the workers of an unmodified script take.
 
-Begin with `chooser`. It gets times and reports, and returns parts; `runtime.attached` drives it.
+Begin with `chooser`. It gets times and reports, and returns parts; `user_scripts` drives it.
 
 It has no clock or torch, so generated machines can test it. A worker is *observing*, *dividing*,
 *whole*, *catching up* or *ended*. Each fits `fixed + varying × share` to its own steps, and

@@ -10,7 +10,7 @@ import torch
 from transformers import ResNetForImageClassification
 
 from decent.learning.scaled_rates import ScaledRates
-from decent.runtime.attached.step_size import StepSize
+from decent.user_scripts.step_size import StepSize
 
 load = ResNetForImageClassification.from_pretrained
 AdamW = torch.optim.AdamW

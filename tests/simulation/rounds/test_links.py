@@ -21,7 +21,7 @@ from decent.simulation import simulate
 from decent.simulation.rounds import DPSGD, METHODS, Problem, Round, follow, get
 from decent.simulation.rounds.encoding import Encoding
 from decent.simulation.rounds.simulated import Clocks, SimulatedChannel
-from decent.worker import codecs
+from decent.worker.codes import codecs
 
 from .common import flat, problem, quadratic, scattered
 

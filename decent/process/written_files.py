@@ -1,0 +1,93 @@
+"""Record which files a script writes, so that the summary can say where its results are."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import os
+import re
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial, reduce, wraps
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from decent.runtime.shared.imports import after_import
+from decent.system.files import NO_LINKS
+from decent.user_scripts.files import FUNCTIONS
+
+MOST = 100_000
+"""files that are noted"""
+Note = Callable[[Any], None]
+
+
+def log_written_files(run: Path, notes: Path) -> None:
+    """Append the path of each file that this process writes from now on to the file `notes`.
+
+    A log outside the folder `run` gets a second line, with the size that it had.
+    """
+    try:
+        descriptor = os.open(notes, os.O_WRONLY | os.O_CREAT | os.O_APPEND | NO_LINKS, 0o666)
+    except OSError:
+        return
+    seen: set[str] = set()
+    logs: set[str] = set()
+
+    def note(name: Any, appends: bool = False) -> None:
+        if isinstance(name, str | bytes | os.PathLike) and len(seen) < MOST:
+            with suppress(OSError):  # the script must not fail for our notes
+                path = os.path.abspath(os.fsdecode(name))
+                if path not in seen:
+                    seen.add(path)
+                    os.write(descriptor, f"{json.dumps(path)}\n".encode())
+                if appends and path not in logs and not path.startswith(f"{run}{os.sep}"):
+                    logs.add(path)
+                    size = os.path.getsize(path) if os.path.exists(path) else 0
+                    os.write(descriptor, f"{json.dumps([path, size])}\n".encode())
+
+    def on_event(event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "open" and arguments[2] & (os.O_WRONLY | os.O_CREAT):
+            note(arguments[0], appends=bool(arguments[2] & os.O_APPEND))
+        elif event == "os.rename":
+            note(arguments[1])
+            note(os.path.join(os.fsdecode(arguments[1]), "**"))  # if it is a folder
+
+    sys.addaudithook(on_event)
+    compiled = FUNCTIONS.keys() - sys.stdlib_module_names  # Python has no events for these
+    after_import(compiled, partial(_watch_library, note))
+
+
+def _watch_library(note: Note, module: ModuleType) -> None:
+    for row in FUNCTIONS[module.__name__].split():
+        dotted, *parameters, use = re.findall(r"[\w.]+", row)
+        *owners, name = dotted.split(".")
+        if use in ("write", "open"):
+            with suppress(AttributeError, TypeError):  # on this system, or in this version
+                _watch_function(note, reduce(getattr, owners, module), name, parameters)
+
+
+def _watch_function(note: Note, owner: Any, name: str, parameters: list[str]) -> None:
+    """Note the file that a function gets as the last of these `parameters`, if it changes it."""
+    original = getattr(owner, name)
+
+    @wraps(original, updated=())
+    def watched(*arguments: Any, **options: Any) -> Any:
+        path = (dict(zip(parameters, arguments, strict=False)) | options).get(parameters[-1])
+        before = _changed_at(path)
+        result = original(*arguments, **options)
+        if _changed_at(path) != before:
+            note(path)
+        return result
+
+    if inspect.ismodule(owner):  # so that pickle finds it
+        watched.__module__ = owner.__name__
+    setattr(owner, name, watched)
+
+
+def _changed_at(path: Any) -> int | None:
+    try:
+        return os.stat(path).st_mtime_ns
+    except (OSError, TypeError, ValueError):
+        return None
