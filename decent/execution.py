@@ -35,7 +35,7 @@ from decent.errors import ConfigError, DecentError, InputWarning, describe_excep
 from decent.files import copies, digests
 from decent.files.machines import read_machines
 from decent.files.outputs import OutputFolder, check_folder, check_run_folder, new_folder
-from decent.files.records import MethodNames, Outcome, Status
+from decent.files.records import MethodNames, Outcome, WorkerStatus
 from decent.files.run_folder import RunFolder
 from decent.files.writing import warn_on_os_error, write_stored
 from decent.inputs import deadline, finder, toml, trust
@@ -62,7 +62,7 @@ REPORT_AFTER_S = 100.0
 """A run of at least this length gets a report at its end. Drawing one takes about two seconds."""
 STATUS_EVERY_S = 1.0
 """the time between two updates of status.json"""
-OnStatus = Callable[[list[Status]], object]
+OnStatus = Callable[[list[WorkerStatus]], object]
 """is called with the status of each worker, a few times a second"""
 Engine = Callable[..., Outcome]
 """(config, folder, on_status=…) → the outcome, such as `launcher.launch`"""
@@ -71,7 +71,7 @@ Monitor = Callable[[Path], AbstractContextManager[OnStatus]]
 
 
 @dataclass(frozen=True)
-class Plan:
+class CheckedRun:
     """A run that has been checked and can start."""
 
     name: str
@@ -223,7 +223,7 @@ def run(
 
 
 def _prepare_resuming(
-    plan: Plan, words: Iterable[str], real: bool, workers: int | None
+    plan: CheckedRun, words: Iterable[str], real: bool, workers: int | None
 ) -> launcher.RunRecord | bool:
     """Check that a run can resume; return its saved state, or True for a simulation.
 
@@ -241,7 +241,7 @@ def _prepare_resuming(
     return found
 
 
-def _ignore_statuses(statuses: list[Status]) -> None:
+def _ignore_statuses(statuses: list[WorkerStatus]) -> None:
     """Do nothing: the default `on_status` callback."""
 
 
@@ -269,7 +269,7 @@ def make_plan(
     out: str | Path | None = None,
     real: bool = True,
     scripts: bool = True,
-) -> Plan:
+) -> CheckedRun:
     """Load and check a run's configuration or script, and return its plan. Nothing is written.
 
     `source` and `arguments` are as in `run`, `settings` are KEY=VALUE. `real` is false for a
@@ -330,7 +330,7 @@ def make_plan(
         check_folder(out)
     config = secret_arguments.hide(msgspec.structs.replace(config, workers=topology.n))
     name = _name_of_run(source, config)
-    return Plan(name, config, topology, out, keys_of_user=keys_of_user, is_real=real)
+    return CheckedRun(name, config, topology, out, keys_of_user=keys_of_user, is_real=real)
 
 
 def _included_configuration(source: configs.Source) -> Config:
@@ -371,7 +371,7 @@ def _task_options(settings: Sequence[str], name: str) -> Collection[str]:
     return option_names(name)
 
 
-def plan_to_resume(folder: Path, settings: Iterable[str] = ()) -> Plan:
+def plan_to_resume(folder: Path, settings: Iterable[str] = ()) -> CheckedRun:
     """Return the plan that resumes the run in `folder`.
 
     Its configuration stays, except for `settings` of where and how the workers run.
@@ -385,7 +385,7 @@ def plan_to_resume(folder: Path, settings: Iterable[str] = ()) -> Plan:
     deadline.check_not_past(config.work.until)
     config.script.check()
     config = secret_arguments.hide(config)
-    return Plan(folder.name, config, config.make_topology(), folder, resumes=True)
+    return CheckedRun(folder.name, config, config.make_topology(), folder, resumes=True)
 
 
 def check_insecure(config: Config, confirmed: bool) -> None:
@@ -406,14 +406,14 @@ def check_comparable(config: Config) -> None:
 # from the folder to the summary
 
 
-def run_plan(plan: Plan, engine: Engine, monitor: Monitor) -> Result:
+def run_plan(plan: CheckedRun, engine: Engine, monitor: Monitor) -> Result:
     """Execute a planned run with `engine`, the launcher or the simulator, and write its summary.
 
     Raises KeyboardInterrupt, and leaves no folder, if the run is interrupted before the first step.
     """
     with open_run_folder(plan) as (folder, record), monitor(folder.path) as show:
 
-        def on_status(statuses: list[Status]) -> None:
+        def on_status(statuses: list[WorkerStatus]) -> None:
             record(statuses)
             show(statuses)
 
@@ -426,7 +426,7 @@ def run_plan(plan: Plan, engine: Engine, monitor: Monitor) -> Result:
 
 
 @contextmanager
-def open_run_folder(plan: Plan) -> Iterator[tuple[OutputFolder, OnStatus]]:
+def open_run_folder(plan: CheckedRun) -> Iterator[tuple[OutputFolder, OnStatus]]:
     """Create the folder of a run, with its configuration, or open that of a run that resumes.
 
     Yields the folder, and a function that takes each new status of the workers: it writes
@@ -448,7 +448,7 @@ def open_run_folder(plan: Plan) -> Iterator[tuple[OutputFolder, OnStatus]]:
         file = RunFolder(folder.path).status
         due_s = 0.0
 
-        def record(statuses: list[Status]) -> None:
+        def record(statuses: list[WorkerStatus]) -> None:
             nonlocal due_s
             folder.keep = folder.keep or any(each.get("step") for each in statuses)
             if time.perf_counter() > due_s:
@@ -460,7 +460,7 @@ def open_run_folder(plan: Plan) -> Iterator[tuple[OutputFolder, OnStatus]]:
 
 
 def _write_summary(
-    plan: Plan,
+    plan: CheckedRun,
     folder: Path,
     outcome: Outcome,
     comparison: dict[str, dict[str, Any]] | None = None,
@@ -483,7 +483,7 @@ def _write_summary(
     return Result(folder, summary, not failed and not summary["interrupted"], outcome)
 
 
-def _ideal_simulation(plan: Plan, outcome: Outcome) -> dict[str, dict[str, Any]]:
+def _ideal_simulation(plan: CheckedRun, outcome: Outcome) -> dict[str, dict[str, Any]]:
     """Return what a real run of DADAO would have reached if exchanges took no time."""
     config = plan.config
     is_dadao = config.dynamics.name == "dadao" and config.method.name == "network"
@@ -492,7 +492,9 @@ def _ideal_simulation(plan: Plan, outcome: Outcome) -> dict[str, dict[str, Any]]
         return {}
     try:
         exact = configs.ExchangeTable(codec="exact")
-        ideal = msgspec.structs.replace(config, method=configs.Method(name="ideal"), exchange=exact)
+        ideal = msgspec.structs.replace(
+            config, method=configs.MethodTable(name="ideal"), exchange=exact
+        )
         curve = simulation.simulate(ideal)["curve"]
     except DecentError:  # such as for a schedule that reacts
         return {}
@@ -504,7 +506,7 @@ def _ideal_simulation(plan: Plan, outcome: Outcome) -> dict[str, dict[str, Any]]
     return {"ideal": {"steps": steps, "distance": distances, "local_mean": last}}
 
 
-def add_comparison(plan: Plan, result: Result, on_status: OnStatus | None = None) -> Result:
+def add_comparison(plan: CheckedRun, result: Result, on_status: OnStatus | None = None) -> Result:
     """Add baselines to the summary: one machine, no communication, and all-reduce.
 
     The last two are simulated, so they are left out for a script, and for data that are on other

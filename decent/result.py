@@ -11,7 +11,7 @@ from decent import config as configs
 from decent.errors import ModelError
 from decent.files.records import Outcome, Summary
 from decent.files.run_folder import RunFolder
-from decent.observe.curves import Curve
+from decent.observe.curves import MetricCurve
 from decent.observe.formatting import format_metric
 from decent.observe.method import describe_method
 
@@ -47,7 +47,7 @@ class Result:
         return path if path.exists() else None
 
     @property
-    def curves(self) -> dict[str, Curve]:
+    def curves(self) -> dict[str, MetricCurve]:
         """The run's curves, by metric name. A curve has `steps`, `values` and `costs`."""
         from decent.observe.report.groups import MeasuredRun  # late: it imports the audit
 
@@ -74,14 +74,14 @@ class Result:
         By default, that is the quality of the merged model, or else the training loss.
         """
         from decent.observe.report.figure import draw_figure
-        from decent.observe.report.groups import Group, MeasuredRun
+        from decent.observe.report.groups import MeasuredRun, RunGroup
 
         results = self, *others
         names = [describe_method(each.summary) for each in results]
         if len({*names}) < len(names):
             names = [str(each.folder) for each in results]
         runs = [MeasuredRun(each.folder) for each in results]
-        groups = [Group("", name, [run]) for name, run in zip(names, runs, strict=True)]
+        groups = [RunGroup("", name, [run]) for name, run in zip(names, runs, strict=True)]
         return draw_figure(groups, [x], [y] if isinstance(y, str) else y)
 
     @overload

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from decent import schedule as schedule_
-from decent.dynamics import Acid, Diloco, Dynamics, Gossip, State, System
+from decent.dynamics import Acid, Diloco, Dynamics, PlainGossip, State, System
 from decent.errors import ConfigError, MissingExtra
 from decent.extras import install_hint
 from decent.runtime.shared.network_model import Network
@@ -424,8 +424,8 @@ def methods(averaging: Averaging | None = None) -> SearchStrategy[tuple[Dynamics
     diloco = st.builds(Diloco, momentum=st.sampled_from([0.5, 0.0]))
     only_means = st.builds(schedule_.Everyone, st.floats(2, 8))
     ways = {
-        "all": st.tuples(diloco | st.just(Gossip()), only_means),
-        "pairs": st.tuples(st.sampled_from([Acid(), Gossip()]), schedules("pairs")),
+        "all": st.tuples(diloco | st.just(PlainGossip()), only_means),
+        "pairs": st.tuples(st.sampled_from([Acid(), PlainGossip()]), schedules("pairs")),
     }
     return ways[averaging] if averaging else ways["all"] | ways["pairs"]  # type: ignore[no-any-return]
 

@@ -18,7 +18,7 @@ from decent.model.vector import bind_to_vector, to_vector
 from decent.schedule import stream
 from decent.tasks.gpt import GPT
 from decent.tasks.text import BYTES
-from decent.user_scripts.step_size import StepSize
+from decent.user_scripts.step_size import BatchRateFactor
 from decent.worker.slots import Array
 
 
@@ -83,7 +83,7 @@ class Learner:
         self._rows = rows
         self._draws = stream(seed, "batches", me)
         self._share = 1 / cell.workers if cell.is_divided else 1.0
-        self._step_size = StepSize([self.optimizer])
+        self._step_size = BatchRateFactor([self.optimizer])
 
     def step(self) -> None:
         """Make the next step."""

@@ -19,7 +19,7 @@ import decent
 from decent import config as configs
 from decent.errors import ConfigError, InputError
 from decent.execution import Result, make_plan
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.files.run_folder import RunFolder
 from decent.inputs import toml
 
@@ -85,7 +85,7 @@ def test_the_program_in_the_documentation_trains_with_real_processes() -> None:
 def test_a_script_trains_in_a_thread() -> None:
     Path("train.py").write_text(SCRIPT)
     results: list[Result] = []
-    seen: list[list[Status]] = []
+    seen: list[list[WorkerStatus]] = []
 
     def train() -> None:
         results.append(decent.run("train.py", workers=2, arguments=["15"], on_status=seen.append))
@@ -128,7 +128,7 @@ def test_a_simulation_gives_what_the_command_gives(capfd: pytest.CaptureFixture[
 def test_an_interrupted_run_resumes() -> None:
     pressed = list[bool]()
 
-    def press_ctrl_c(statuses: list[Status]) -> None:
+    def press_ctrl_c(statuses: list[WorkerStatus]) -> None:
         """Once: a second time would end the workers before they have saved a checkpoint."""
         if all(status["step"] > 20 for status in statuses) and not pressed:
             pressed.append(True)

@@ -14,7 +14,7 @@ from torch import nn
 import decent
 from decent.errors import InputError, InputWarning, ModelError
 from decent.learning import task
-from decent.observe.curves import Costs, Curve
+from decent.observe.curves import CurveCosts, MetricCurve
 from decent.observe.report.groups import _mean_of_sites
 
 SHORT: dict[str, Any] = {"workers": 3, "steps": 20, "simulate": True}
@@ -108,8 +108,8 @@ def test_a_model_is_no_task() -> None:
 
 
 def test_sites_are_compared_at_equal_shares_of_their_steps() -> None:
-    small = Curve(0, "accuracy", [5, 10], [0.1, 0.5], [Costs()] * 2)
-    large = Curve(1, "accuracy", [15, 30], [0.5, 0.9], [Costs()] * 2)
+    small = MetricCurve(0, "accuracy", [5, 10], [0.1, 0.5], [CurveCosts()] * 2)
+    large = MetricCurve(1, "accuracy", [15, 30], [0.5, 0.9], [CurveCosts()] * 2)
     mean = _mean_of_sites([small, large], {0: 10, 1: 30})
     assert mean.steps == [15, 30]
     assert mean.values == pytest.approx([0.4, 0.8])

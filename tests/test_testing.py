@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from worker.common import examples
 from worker.ledgers import Ledgers, as_written
 
-from decent.dynamics import Diloco, Gossip
+from decent.dynamics import Diloco, PlainGossip
 from decent.errors import ConfigError
 from decent.observe.audit.balance import audit
 from decent.schedule import Everyone, Never, stream, takes_means
@@ -46,8 +46,8 @@ def add_one(worker: Worker) -> None:
 def counting(*faults: Any, step_s: float = 1.0) -> Any:
     """Return two workers without contacts, after up to ten steps that each add 1."""
     return cluster(
-        PAIR, Gossip(), Never(), initial=np.zeros((2, 4)), steps=10, learner=add_one, merge=False,
-        paces=[Pace(1.0), Pace(step_s)], faults=faults,
+        PAIR, PlainGossip(), Never(), initial=np.zeros((2, 4)), steps=10, learner=add_one,
+        merge=False, paces=[Pace(1.0), Pace(step_s)], faults=faults,
     ).run(100.0)  # fmt: skip
 
 
@@ -66,7 +66,7 @@ def test_only_the_named_steps_are_damaged() -> None:
 
 def test_a_fault_at_a_step_needs_steps() -> None:
     with pytest.raises(ConfigError, match="learner"):
-        cluster(PAIR, Gossip(), Never(), faults=[poison(0, 1)]).run(1.0)
+        cluster(PAIR, PlainGossip(), Never(), faults=[poison(0, 1)]).run(1.0)
 
 
 @examples(5)

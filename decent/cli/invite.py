@@ -22,7 +22,7 @@ from decent.files.text_files import make_printable
 from decent.files.writing import is_locked
 
 if TYPE_CHECKING:
-    from decent.execution import Plan
+    from decent.execution import CheckedRun
     from decent.inputs.script import Script
     from decent.launcher.friends.data import OutgoingFiles
     from decent.launcher.friends.invitation import InvitationCode, OfferedRun
@@ -186,7 +186,7 @@ def launch_with_invitation(
 
 def _run_as_inviter(
     invite: InviteOptions,
-    plan: Plan,
+    plan: CheckedRun,
     own: RunOptions,
     code: InvitationCode,
     offering: OfferedRunBuilder,
@@ -230,7 +230,7 @@ def _run_as_inviter(
         return run.execute_plan(plan, participant.launch, own, resume_command)
 
 
-def _resume_if_unfinished(plan: Plan) -> Plan:
+def _resume_if_unfinished(plan: CheckedRun) -> CheckedRun:
     """Return the plan, set to resume if the same command has left an unfinished run."""
     from decent.launcher.friends import folders
     from decent.launcher.resume import with_stored_defaults

@@ -24,7 +24,7 @@ from decent.inputs.credentials import hide_in_arguments
 from decent.inputs.keyboard import can_ask
 
 if TYPE_CHECKING:
-    from decent.execution import Plan
+    from decent.execution import CheckedRun
     from decent.launcher.friends.environment import VirtualEnvironment
     from decent.launcher.friends.invitation import InvitationCode, OfferedRun
     from decent.launcher.friends.join import FoundRun
@@ -402,7 +402,7 @@ def _receive_files(workplace: GuestFolders) -> None:
 
 def _make_plan(
     found: FoundRun, workplace: GuestFolders, own: RunOptions, earlier: Path | None
-) -> Plan:
+) -> CheckedRun:
     """Build the execution plan for joining a run, after the user has consented to its code."""
     from decent import execution
     from decent.config import NAMED

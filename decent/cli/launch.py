@@ -23,7 +23,7 @@ from decent.inputs import deadline
 from decent.system.signals import ctrl_c_deferred
 
 if TYPE_CHECKING:
-    from decent.execution import Engine, Plan
+    from decent.execution import CheckedRun, Engine
     from decent.inputs.script import Script
 
 SCRIPT_ARGUMENTS = "decent.script_arguments"
@@ -286,7 +286,7 @@ launch.params.sort(key=lambda each: _POSITIONS.get(each.opts[0], len(_POSITIONS)
 
 
 def _print_dry_run(
-    plan: Plan, remote: Mapping[str, Sequence[str]], engine: str | None, words: Sequence[str]
+    plan: CheckedRun, remote: Mapping[str, Sequence[str]], engine: str | None, words: Sequence[str]
 ) -> None:
     """Print the topology, and the commands that would run on other machines."""
     from decent.launcher import slurm

@@ -23,8 +23,8 @@ from decent import config as configs
 from decent import execution
 from decent.cli.options import RunOptions, Target, print_result
 from decent.errors import ConfigError, describe_exception
-from decent.execution import Engine, Plan, Result
-from decent.files.records import MethodNames, Status, Summary
+from decent.execution import CheckedRun, Engine, Result
+from decent.files.records import MethodNames, Summary, WorkerStatus
 from decent.files.run_folder import RunFolder
 from decent.inputs.script import NONE, Script
 from decent.launcher import resume as resuming
@@ -64,7 +64,7 @@ def make_plan(
     script: Script = NONE,
     real: bool = True,
     scripts: bool = False,
-) -> Plan:
+) -> CheckedRun:
     """Build a run's execution plan from its configuration, script and command-line options.
 
     `target` is a configuration, a name or a script.
@@ -116,7 +116,7 @@ def with_method_that_grows(target: Target, options: RunOptions, script: Script) 
 
 def plan_to_join(
     target: Target, options: RunOptions, script: Script, workers: Sequence[int]
-) -> Plan:
+) -> CheckedRun:
     """Build the execution plan for running only the given `workers` of a run on this machine.
 
     If the same command was interrupted before, `-o` names a folder that has this run already.
@@ -130,7 +130,7 @@ def plan_to_join(
     return replace(plan, config=config, topology=config.make_topology(), out=out, resumes=True)
 
 
-def plan_to_resume(folder: Path, options: RunOptions) -> Plan:
+def plan_to_resume(folder: Path, options: RunOptions) -> CheckedRun:
     """Return the plan that resumes the run in `folder`.
 
     Its configuration stays, except for the options `CHANGEABLE`.
@@ -145,7 +145,7 @@ def plan_to_resume(folder: Path, options: RunOptions) -> Plan:
 
 
 def execute_plan(
-    plan: Plan,
+    plan: CheckedRun,
     engine: Engine,
     options: RunOptions,
     again: CommandFor = command_to_resume,
@@ -169,7 +169,7 @@ def execute_plan(
     return 0 if result.ok else 1
 
 
-def _add_comparison(plan: Plan, result: Result) -> Result:
+def _add_comparison(plan: CheckedRun, result: Result) -> Result:
     """Train the baselines that `--compare` asks for, and add their metrics to `result`."""
     with progress_line(make_console(stderr=True)) as tell:
         if not plan.config.script.is_set:
@@ -194,7 +194,7 @@ def _write_report_if_long(result: Result) -> str:
         return f"{reason}; to try again, run: {command}"
 
 
-def _title_of_real_run(plan: Plan, method: MethodNames) -> str:
+def _title_of_real_run(plan: CheckedRun, method: MethodNames) -> str:
     if not (is_default(method) and plan.is_real):
         return plan.title_with(method)
     return f"{plan.name} · {plan.describe_size()}"
@@ -207,14 +207,14 @@ class RunTitle:
     for the first worker to report, and is repeated if a later report differs from it.
     """
 
-    def __init__(self, plan: Plan, view: LiveView, console: Console) -> None:
+    def __init__(self, plan: CheckedRun, view: LiveView, console: Console) -> None:
         self._plan = plan
         self._view = view
         self._console = console
         self._printed = ""
         self._due_s = time.perf_counter() + (TITLE_WAIT_S if plan.config.script.is_set else 0.0)
 
-    def update(self, statuses: Sequence[Status], may_wait: bool) -> bool:
+    def update(self, statuses: Sequence[WorkerStatus], may_wait: bool) -> bool:
         """Put any method but the default in the title; return whether the title is visible."""
         method = next((each["method"] for each in statuses if "method" in each), None)
         if method is not None:
@@ -231,7 +231,7 @@ class RunTitle:
 
 @contextmanager
 def show_live_run(
-    plan: Plan, options: RunOptions, folder: Path, first_worker: int = 0
+    plan: CheckedRun, options: RunOptions, folder: Path, first_worker: int = 0
 ) -> Iterator[Callable[..., None]]:
     """Show the run in `folder`: its progress, and what the workers print.
 
@@ -262,7 +262,7 @@ def show_live_run(
         output,
     ):
 
-        def show(statuses: list[Status], note: str = "") -> None:
+        def show(statuses: list[WorkerStatus], note: str = "") -> None:
             view.note = note
             is_shown = title.update(statuses, may_wait=not note)
             output.replace_lost_worker(statuses)

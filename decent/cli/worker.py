@@ -15,7 +15,7 @@ from decent.cli.launch import SCRIPT_ARGUMENTS, ScriptCommand, config_and_script
 from decent.cli.options import RunOptions
 
 if TYPE_CHECKING:
-    from decent.execution import Plan
+    from decent.execution import CheckedRun
     from decent.inputs.script import Script
     from decent.launcher.rendezvous import RendezvousAddress
 
@@ -178,7 +178,7 @@ def _with_size_of_run(
     return place, replace(own, workers=size or len(place) + 1, min_workers=own.min_workers or 1)
 
 
-def _tell_of_default_size(plan: Plan) -> None:
+def _tell_of_default_size(plan: CheckedRun) -> None:
     """Say what to add, if a new run would wait for a number of workers that nobody has chosen."""
     if plan.resumes or "workers" in plan.keys_of_user or "topology.name" in plan.keys_of_user:
         return

@@ -125,7 +125,7 @@ class DynamicsTable(NamedChoice, frozen=True):
     your own. Round-based methods have none."""
 
 
-class Method(NamedChoice, frozen=True):
+class MethodTable(NamedChoice, frozen=True):
     """A round-based method, or how `decent simulate` carries out a run."""
 
     name: str = "network"
@@ -345,7 +345,7 @@ class Config(Strict, frozen=True):
     topology: TopologyTable = TopologyTable()
     schedule: ScheduleTable = ScheduleTable()
     dynamics: DynamicsTable = DynamicsTable()
-    method: Method = Method()
+    method: MethodTable = MethodTable()
     merge: MergeTable = MergeTable()
     work: WorkTable = WorkTable()
     exchange: ExchangeTable = ExchangeTable()

@@ -15,7 +15,7 @@ from decent.dynamics.acid import Acid
 from decent.dynamics.dadao import Dadao
 from decent.dynamics.diloco import Diloco, with_schedule
 from decent.dynamics.gasloc import Gasloc
-from decent.dynamics.gossip import Gossip, check_continuous
+from decent.dynamics.gossip import PlainGossip, check_continuous
 from decent.dynamics.noloco import Noloco
 from decent.dynamics.scaffnew import Scaffnew
 from decent.dynamics.system import (
@@ -30,7 +30,17 @@ from decent.dynamics.system import (
 from decent.errors import DynamicsError
 from decent.inputs import finder
 
-__all__ = ["Acid", "Array", "Dadao", "Diloco", "Dynamics", "Gasloc", "Gossip", "Noloco", "Scaffnew"]
+__all__ = [
+    "Acid",
+    "Array",
+    "Dadao",
+    "Diloco",
+    "Dynamics",
+    "Gasloc",
+    "Noloco",
+    "PlainGossip",
+    "Scaffnew",
+]
 __all__ += [
     "State",
     "System",
@@ -42,7 +52,7 @@ __all__ += [
     "with_schedule",
 ]
 
-ALL = (Gossip, Acid, Dadao, Scaffnew, Diloco, Noloco, Gasloc)
+ALL = (PlainGossip, Acid, Dadao, Scaffnew, Diloco, Noloco, Gasloc)
 METHODS: dict[str, Callable[..., Dynamics]] = {kind.name: kind for kind in ALL}
 
 

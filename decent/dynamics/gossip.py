@@ -25,7 +25,7 @@ MOST_CONTINUOUS = 256
 
 
 @dataclass(frozen=True)
-class Gossip:
+class PlainGossip:
     """Plain gossip: in each exchange, two workers replace their parameters by their average."""
 
     step: float = 1.0  # γ
@@ -53,7 +53,7 @@ class Gossip:
 
 def check_continuous(topology: Topology, dynamics: Dynamics) -> None:
     """Raise ConfigError if the continuous schedule does not support this graph or method."""
-    if not isinstance(dynamics, Gossip):
+    if not isinstance(dynamics, PlainGossip):
         raise ConfigError(
             f"cannot use {dynamics.name!r} with the continuous schedule, which supports "
             "no momentum and no outer step",

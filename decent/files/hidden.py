@@ -50,7 +50,7 @@ def _list_top_folders(top: str) -> dict[str, set[str]]:
     return found
 
 
-class Overlay:
+class HiddenFiles:
     """The files as one worker sees them: those of its hidden folder `root`, over the real ones.
 
     Caches, temporary files, files that are named after the process, and the folder `run` stay where
@@ -248,7 +248,7 @@ def reveal(root: Path, is_wanted: Callable[[Path], bool] = lambda real: True) ->
 
 def written_files(run: Path, workers: Sequence[WorkerFolder] = ()) -> dict[Path, int]:
     """Return the sizes of the files of the script, at these `workers` or all, without caches."""
-    overlay = Overlay(run, run, wait=lambda: None)
+    overlay = HiddenFiles(run, run, wait=lambda: None)
     sizes: dict[Path, int] = {}
     for path in noted_paths(workers or RunFolder(run).existing_workers()):
         is_cache = overlay.place(path) is path

@@ -14,7 +14,7 @@ Figures = Mapping[str, float | None]
 """measures by name; None if a value is unknown or not finite"""
 
 EMPTY = "its data set is empty. Check the path of its data"
-"""a value of `Status.no_batch`"""
+"""a value of `WorkerStatus.no_batch`"""
 
 
 class ModelLoss(TypedDict):
@@ -36,7 +36,7 @@ class HeldOut(TypedDict):
     models: list[ModelLoss]
 
 
-class Fault(TypedDict):
+class FaultRecord(TypedDict):
     """A record of a failure or restart during a run.
 
     `worker` is None if it concerns the whole run. `at_s` is None if its time is unknown.
@@ -141,7 +141,7 @@ class PartLimits(TypedDict, total=False):
     """whether it works only with the rank 0 (see `attached.main_process`)"""
 
 
-class Status(TypedDict, total=False):
+class WorkerStatus(TypedDict, total=False):
     """The state of a worker while it runs. Any key may be missing."""
 
     worker: int
@@ -329,13 +329,13 @@ class Outcome(TypedDict, total=False):
     merged: dict[str, float]
     """measures of the merged model"""
     merged_among: list[int]
-    faults: list[Fault]
+    faults: list[FaultRecord]
     wall_s: float
     interrupted: bool
 
     # real processes
     seed: int
-    restarts: list[Fault]
+    restarts: list[FaultRecord]
     signal: int | None
     """the signal that has interrupted the run"""
     folder: str
@@ -371,7 +371,7 @@ class Traffic(TypedDict):
     received: float | None
 
 
-class Exchanges(TypedDict):
+class ExchangeCounts(TypedDict):
     """How many exchanges a worker has made."""
 
     started: float | None
@@ -410,7 +410,7 @@ class WorkerSummary(TypedDict):
     """the workers that it has reached through a relay"""
     loss: float | None
     """the last reported training loss"""
-    exchanges: Exchanges | None
+    exchanges: ExchangeCounts | None
     """`started` here, `completed` of those, `answered` for peers, `means` over all workers (rounds,
     if they are continuous), `abandoned`, `repeated` (chunks requested again), `damaged` (payloads
     with a wrong checksum), and `skipped` contacts by reason"""
@@ -554,7 +554,7 @@ class Summary(TypedDict):
     and `exchanges`, `events_per_s`, and `last`, the last point of the curves"""
     wall_s: float | None
     """duration in seconds"""
-    faults: list[Fault]
+    faults: list[FaultRecord]
     """why the run failed: `worker` (`null` for the whole run), `at_s` (`null` except for deaths),
     `what`"""
     notices: list[str]
@@ -563,7 +563,7 @@ class Summary(TypedDict):
     how_to_merge: str | None
     """one sentence with the command that merges the models of workers that ended without a merge;
     `null` if there is none"""
-    restarts: list[Fault]
+    restarts: list[FaultRecord]
     """for each restarted worker: `worker`, `at_s`, `what`"""
     interrupted: bool
     """whether the run was interrupted; the figures are then intermediate"""

@@ -24,7 +24,7 @@ from typing import Any
 from decent.errors import ConfigError, MissingExtra
 from decent.extras import install_hint
 from decent.integrations.lightning_callbacks import (
-    EvaluationRecorder,
+    ValidationRecorder,
     move_behind_averaging,
     replace_averages,
 )
@@ -37,7 +37,7 @@ except ImportError:
     raise MissingExtra("lightning is not installed", remedy=remedy) from None
 
 
-class Gossip(EvaluationRecorder, Callback):
+class Gossip(ValidationRecorder, Callback):
     """A Lightning callback that averages the model with peers; takes `decent.Gossip`'s options.
 
     `gossip` is the `decent.Gossip` of this worker, and None before training begins.

@@ -11,7 +11,7 @@ from decent.runtime.training_process.gossip import Gossip
 WEIGHT_AVERAGING = {"StochasticWeightAveraging", "WeightAveraging"}
 
 
-class EvaluationRecorder:
+class ValidationRecorder:
     """Records the results of validations and tests for the summary."""
 
     gossip: Gossip | None = None

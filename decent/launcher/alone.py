@@ -9,9 +9,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from decent.config import Config, DynamicsTable, MergeTable, Method
+from decent.config import Config, DynamicsTable, MergeTable, MethodTable
 from decent.errors import DecentError
-from decent.files.records import Figures, Outcome, Status
+from decent.files.records import Figures, Outcome, WorkerStatus
 from decent.files.run_folder import RunFolder
 from decent.launcher.supervisor import launch
 
@@ -22,7 +22,10 @@ NO_METRIC = (
 
 
 def train_alone(
-    config: Config, run: Path, together: Outcome, on_status: Callable[[list[Status]], object] | None
+    config: Config,
+    run: Path,
+    together: Outcome,
+    on_status: Callable[[list[WorkerStatus]], object] | None,
 ) -> tuple[dict[str, Figures], list[str]]:
     """Train each worker without peers, as a baseline; return metrics by worker id, and warnings.
 
@@ -50,7 +53,7 @@ def _baseline_config(config: Config, run_s: float) -> Config:
     return replace(
         config.without_exchanges(),
         dynamics=DynamicsTable(name="gossip"),
-        method=Method(),
+        method=MethodTable(),
         merge=MergeTable(name="apart"),
         work=replace(config.work, data="private", until=until),
         runtime=replace(config.runtime, tracker=None, record=False),

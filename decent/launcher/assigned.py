@@ -154,7 +154,7 @@ class AssignedWorkers:
                 apart=config.apart,
                 numbers=config.places,
             )
-            connection = _Connection(rendezvous, agreement)
+            connection = _RendezvousConnection(rendezvous, agreement)
             outcome = driver.MachineDriver(setup, config, out, stored, connection, on_status).run()
             rendezvous.finished = own.member.state == "done" or config.apart
             return outcome
@@ -173,7 +173,7 @@ class AssignedWorkers:
         return config
 
 
-class _Connection:
+class _RendezvousConnection:
     """Connects this machine to the others through the rendezvous server (`MachineConnection`)."""
 
     def __init__(self, rendezvous: Rendezvous, agreement: SettingsMatchCheck) -> None:

@@ -22,7 +22,7 @@ from decent.config import Config
 from decent.errors import InputError
 from decent.files import digests
 from decent.files.machines import MembershipRecord, read_machines
-from decent.files.records import Outcome, Status
+from decent.files.records import Outcome, WorkerStatus
 from decent.files.run_folder import RunFolder
 from decent.files.writing import warn_on_os_error, write_atomic
 from decent.launcher import outcomes, stored_models, supervisor
@@ -187,7 +187,7 @@ class MachineDriver(supervisor.StartStopControl):
                 return start
             time.sleep(POLL_S)
 
-    def _handle_statuses(self, statuses: list[Status]) -> None:
+    def _handle_statuses(self, statuses: list[WorkerStatus]) -> None:
         # An error in one of these blocks must neither end the training nor skip the decisions.
         with warn_on_os_error(f"read {self._out}"):
             self._poll(is_starting=any(each["state"] in STARTING for each in statuses))
@@ -297,7 +297,7 @@ def _group_size(config: Config) -> int:
     return 1 if config.apart else config.make_topology().n
 
 
-def _last_exchange_times(statuses: Sequence[Status]) -> dict[int, float]:
+def _last_exchange_times(statuses: Sequence[WorkerStatus]) -> dict[int, float]:
     """Return the `perf_counter` time of the local workers' latest exchange with each peer."""
     now_s = time.perf_counter()
     unix_s = time.time()

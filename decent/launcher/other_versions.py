@@ -20,7 +20,7 @@ Files = dict[int, dict[str, str]]
 Terms = TypeVar("Terms")
 
 
-class Sender(msgspec.Struct):
+class SendingMachine(msgspec.Struct):
     name: str
     id: str
 
@@ -28,7 +28,7 @@ class Sender(msgspec.Struct):
 class CommonHeader(msgspec.Struct):
     """The fields that a message has in every version."""
 
-    sender: Sender
+    sender: SendingMachine
     protocol: int
     files: Files | None = None
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from decent.files.machines import MembershipRecord, write_machines
-from decent.files.records import Fault, Outcome, WorkerResult, without_log_path
+from decent.files.records import FaultRecord, Outcome, WorkerResult, without_log_path
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_stored, warn_on_os_error
 from decent.launcher.mirror import RunFolderMirror
@@ -119,7 +119,7 @@ def _has_reported_leaving(machine: MembershipRecord, results: Sequence[WorkerRes
     return machine.state == "left" and machine.workers[0] in left
 
 
-def _describe_end(machine: MembershipRecord, own_faults: Sequence[Fault]) -> str:
+def _describe_end(machine: MembershipRecord, own_faults: Sequence[FaultRecord]) -> str:
     """Return a sentence such as "berlin (worker 1) was lost at step 120"."""
     when = f"at step {machine.step}" if machine.visits else "before its first step"
     text = f"{machine.label} {ENDS[machine.state]} {when}"
@@ -128,7 +128,7 @@ def _describe_end(machine: MembershipRecord, own_faults: Sequence[Fault]) -> str
     return f"{text}: {machine.why}" if machine.why else text
 
 
-def _missed_merge_fault(machines: Sequence[MembershipRecord]) -> Fault:
+def _missed_merge_fault(machines: Sequence[MembershipRecord]) -> FaultRecord:
     names = " or ".join(each.name for each in machines if each.state == "done") or "their machines"
     what = f"the others were merged without this machine, so it has no model. Ask {names} for it"
     return {"worker": None, "at_s": None, "what": what}

@@ -42,7 +42,7 @@ from decent.transport.rendezvous_server import (
     STATUS,
     Leaving,
     RendezvousClient,
-    Request,
+    RendezvousRequest,
     Response,
     is_loopback,
 )
@@ -156,7 +156,7 @@ class RendezvousConnections:
         self.workers: tuple[int, ...] = ()
         """the worker numbers that this machine claims"""
         self.run = ""
-        """see `Request`"""
+        """see `RendezvousRequest`"""
         self.files: MachineMessage | None = None
         self.status: MachineMessage | None = None
         self.documents: dict[str, str] = {}
@@ -225,7 +225,7 @@ class RendezvousConnections:
     def close(self, leaving: Leaving = "") -> None:
         """Disconnect from all rendezvous servers.
 
-        If `leaving` is set (see `Request`), sync once more first.
+        If `leaving` is set (see `RendezvousRequest`), sync once more first.
         """
         self._closing.set()
         for link in self.active_links if leaving else []:
@@ -291,7 +291,7 @@ class RendezvousConnections:
         text = "" if files is link.files else self._encrypt_message(files)
         if text and handover.number:  # readable without the key
             text = f"{seal(msgspec.json.encode(handover).decode(), self._name, self._token)} {text}"
-        request = Request(
+        request = RendezvousRequest(
             self._name, self.workers, self._location, self.run, text, link.count, leaving
         )
         if status is not link.status:
@@ -330,14 +330,16 @@ class RendezvousConnections:
 
     def _store_whole_status(self, link: ServerConnection, status: MachineMessage | None) -> None:
         text = self._encrypt_message(status)
-        request = Request(self._name, (), self._location + STATUS, self.run, text, ALL_KNOWN)
+        request = RendezvousRequest(
+            self._name, (), self._location + STATUS, self.run, text, ALL_KNOWN
+        )
         response = self._send_request(link, request)
         if response is not None:
             link.status = status
             link.base = status if response.status_count else None
             link.base_count = response.status_count
 
-    def _send_request(self, link: ServerConnection, request: Request) -> Response | None:
+    def _send_request(self, link: ServerConnection, request: RendezvousRequest) -> Response | None:
         try:
             link.client = link.client or RendezvousClient(*link.place, self._token)
         except OSError:  # an unknown host
@@ -380,7 +382,9 @@ class RendezvousConnections:
         """Download the text with the hash `digest` from a rendezvous server; None if missing."""
         for link in self.active_links:
             with link.lock:
-                response = self._send_request(link, Request(self._document_name(digest), (), ""))
+                response = self._send_request(
+                    link, RendezvousRequest(self._document_name(digest), (), "")
+                )
             for sealed in response.texts if response else []:
                 text = self._decrypt(sealed)
                 if text is not None and self._document_digest(text) == digest:
@@ -392,7 +396,9 @@ class RendezvousConnections:
         for digest, text in self.documents.copy().items():
             if digest in link.documents:
                 continue
-            request = Request(self._document_name(digest), (), "document", since=ALL_KNOWN)
+            request = RendezvousRequest(
+                self._document_name(digest), (), "document", since=ALL_KNOWN
+            )
             response = self._send_request(link, request)
             if response is not None and not response.count:
                 request.text = self._encrypt(text)

@@ -21,7 +21,7 @@ from decent.config import Config
 from decent.errors import DataDiffer
 from decent.files import digests, hidden, script_logs
 from decent.files.copies import live_folder
-from decent.files.records import Fault, Outcome, Status, WorkerResult
+from decent.files.records import FaultRecord, Outcome, WorkerResult, WorkerStatus
 from decent.files.run_folder import MERGED, RunFolder
 from decent.files.writing import folder_lock, remove_incomplete_files, write_stored
 from decent.inputs import credentials
@@ -45,7 +45,7 @@ from decent.transport.configured import find_key_file
 from decent.worker import CheckpointSpan
 from decent.worker.peers.departure import LEFT
 
-OnStatus = Callable[[list[Status]], object]
+OnStatus = Callable[[list[WorkerStatus]], object]
 REFRESH_S = 0.2
 """the longest time between two calls of `on_status`"""
 GATE_REFRESH_S, GATE_S = 0.02, 1.0
@@ -88,7 +88,7 @@ def launch(
     config: Config,
     out: Path,
     *,
-    on_status: Callable[[list[Status]], object] | None = None,
+    on_status: Callable[[list[WorkerStatus]], object] | None = None,
     resume: RunRecord | None = None,
     here: Sequence[int] = (),
     script: Path | None = None,
@@ -181,7 +181,7 @@ class Supervisor:
         self._environment = dict(os.environ)
         self.processes: list[WorkerProcess] = []
         for worker in here or range(run.workers):
-            status: Status = {
+            status: WorkerStatus = {
                 "worker": worker,
                 "state": "waiting",
                 "step": 0,
@@ -191,8 +191,8 @@ class Supervisor:
             self.processes.append(
                 WorkerProcess(worker, folder, status, restarts_left=config.runtime.restarts)
             )
-        self.faults: list[Fault] = []
-        self.restarts: list[Fault] = []
+        self.faults: list[FaultRecord] = []
+        self.restarts: list[FaultRecord] = []
         patience_s = config.runtime.start_s + startup_time_s(len(self.processes))
         runtime = msgspec.structs.replace(config.runtime, start_s=patience_s)
         assigned = msgspec.structs.replace(self.config, runtime=runtime)
@@ -263,7 +263,7 @@ class Supervisor:
         process.status |= {"state": "starting", "pid": process.child.pid}
 
     @property
-    def status(self) -> list[Status]:
+    def status(self) -> list[WorkerStatus]:
         """The status of each worker of this machine."""
         return [process.status for process in self.processes]
 
@@ -501,7 +501,7 @@ class Supervisor:
             self._check_sites()  # other classes are the reason for another shape
             raise reason.input_error(reason.text)
         at_s = round(time.perf_counter() - self._origin_s, 3)
-        event: Fault = {"worker": process.worker, "at_s": at_s, "what": reason.text}
+        event: FaultRecord = {"worker": process.worker, "at_s": at_s, "what": reason.text}
         if not reason.final and self._restart_worker(process):
             self.restarts.append(event)
         else:

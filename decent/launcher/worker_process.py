@@ -14,7 +14,7 @@ from typing import NamedTuple, cast
 
 from decent import errors
 from decent.errors import ConfigError, InputError, InputWarning
-from decent.files.records import PartLimits, Status
+from decent.files.records import PartLimits, WorkerStatus
 from decent.files.run_folder import WorkerFolder
 from decent.inputs.credentials import hide_in_arguments
 from decent.process.failure import describe_last_output
@@ -64,7 +64,7 @@ class WorkerProcess:
 
     worker: int
     folder: WorkerFolder
-    status: Status
+    status: WorkerStatus
     restarts_left: int
     child: Child = field(init=False)
     reported_s: float = 0.0
@@ -103,7 +103,7 @@ class WorkerProcess:
                 known = {key: value for key, value in message.items() if value is not None}
                 if known.get("phase", 1) > self.phase:
                     self.status.pop("result", None)
-                self.status |= cast(Status, known)
+                self.status |= cast(WorkerStatus, known)
                 self.reported_s = time.perf_counter()
         except (EOFError, OSError):
             pipe.close()

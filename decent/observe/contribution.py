@@ -13,7 +13,7 @@ from statistics import median
 from typing import Any
 
 from decent.config.averaging import METHODS, works_on_edges
-from decent.files.records import MethodNames, Status, WorkerResult
+from decent.files.records import MethodNames, WorkerResult, WorkerStatus
 from decent.observe.formatting import format_count, format_workers
 
 LOW = 0.5
@@ -46,14 +46,14 @@ def contribution(
     return min(1.0, float(shared) / steps)
 
 
-def _local_steps(record: Status | WorkerResult, otherwise: int | None) -> int | None:
+def _local_steps(record: WorkerStatus | WorkerResult, otherwise: int | None) -> int | None:
     """Return a worker's own steps plus the step at which it joined; `otherwise` if unknown."""
     if "own_steps" not in record:
         return otherwise
     return record["own_steps"] + record.get("joined_after", 0)
 
 
-def contribution_from_status(status: Status) -> float | None:
+def contribution_from_status(status: WorkerStatus) -> float | None:
     """Return the fraction of a running worker's steps that has reached other workers."""
     result = status.get("result") or {}
     return contribution(

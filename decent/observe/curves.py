@@ -29,7 +29,7 @@ FORMULA = re.compile(r"""(^|[;\t\n])(?=[\s"]*[=+\-@])""")
 NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?")
 
 
-class Costs(NamedTuple):
+class CurveCosts(NamedTuple):
     """The costs of a run up to a point of its curve; None if that was not recorded."""
 
     bytes: float | None = None
@@ -38,38 +38,38 @@ class Costs(NamedTuple):
     real_seconds: float | None = None
 
 
-COLUMNS = ("run", "worker", "step", "measure", "value", *Costs._fields)
+COLUMNS = ("run", "worker", "step", "measure", "value", *CurveCosts._fields)
 
 
 @dataclass
-class Curve:
+class MetricCurve:
     """The values of one metric over the steps, for one worker or (`worker` None) for all."""
 
     worker: int | None
     measure: str
     steps: list[float] = field(default_factory=list)
     values: list[float] = field(default_factory=list)
-    costs: list[Costs] = field(default_factory=list)
+    costs: list[CurveCosts] = field(default_factory=list)
 
-    def without_common_start(self) -> Curve:
+    def without_common_start(self) -> MetricCurve:
         """Return the curve for a plot. Workers that start from one model have a consensus distance
         of 0 up to rounding, which would stretch a logarithmic axis: that point is left out."""
         values = self.values
         if self.measure != "consensus" or len(values) < 3 or values[0] >= values[1] / 100:
             return self
-        return Curve(self.worker, self.measure, self.steps[1:], values[1:], self.costs[1:])
+        return MetricCurve(self.worker, self.measure, self.steps[1:], values[1:], self.costs[1:])
 
 
-def read_curves(run: Path) -> list[Curve]:
+def read_curves(run: Path) -> list[MetricCurve]:
     """Return all curves in a run folder. Raises DamagedFile for a file that cannot be read."""
-    found: dict[tuple[int | None, str], Curve] = {}
+    found: dict[tuple[int | None, str], MetricCurve] = {}
     for worker, step, measures in _read_metric_logs(run):
-        costs = Costs()
+        costs = CurveCosts()
         if worker is None:
-            costs = Costs(*(measures.pop(name, None) for name in Costs._fields))
+            costs = CurveCosts(*(measures.pop(name, None) for name in CurveCosts._fields))
         for name, value in measures.items():
             if isinstance(value, int | float):  # null is a value that was not finite
-                curve = found.setdefault((worker, name), Curve(worker, name))
+                curve = found.setdefault((worker, name), MetricCurve(worker, name))
                 curve.steps.append(step)
                 curve.values.append(value)
                 curve.costs.append(costs)

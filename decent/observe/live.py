@@ -38,7 +38,7 @@ from rich.progress_bar import ProgressBar
 from rich.text import Text
 
 from decent.files.machines import ACTIVE, Machine, MembershipRecord, read_machines
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.observe import contribution, harm, machines, sooner
 from decent.observe.console import DisplayGuard, MessageStream, wrap_message
 from decent.observe.formatting import Row, format_count, format_share, format_value, status_table
@@ -146,12 +146,12 @@ class LiveView:
         self._names = names
         self._clock = clock
         self._start_s = clock()
-        self._speed: Callable[[Sequence[Status]], str] = SpeedMeter(clock)
+        self._speed: Callable[[Sequence[WorkerStatus]], str] = SpeedMeter(clock)
         self._speed_text = ""
         self._printed = ""  # the last line, and when the next one is due
         self._due_s = 0.0
         self._gap_s = LINE_EVERY_S
-        self._statuses: Sequence[Status] = ()
+        self._statuses: Sequence[WorkerStatus] = ()
         self._guard = DisplayGuard(console, "the progress")
         self._shown: RenderableType = Text()
         self._redirection = ExitStack()
@@ -163,7 +163,7 @@ class LiveView:
             get_renderable=self._latest_table,
         )
 
-    def __call__(self, statuses: Sequence[Status]) -> None:
+    def __call__(self, statuses: Sequence[WorkerStatus]) -> None:
         self._statuses = statuses
         with self._guard:
             for method in (each["method"] for each in statuses if "method" in each):
@@ -220,7 +220,7 @@ class LiveView:
         self._due_s = self._clock() + self._gap_s
         self._gap_s = min(2 * self._gap_s, RARELY_S)
 
-    def render(self, statuses: Sequence[Status]) -> RenderableType:
+    def render(self, statuses: Sequence[WorkerStatus]) -> RenderableType:
         """Return the script's progress bars, and the live table of the workers' statuses."""
         bars = [Text.assemble(each, no_wrap=True, overflow="crop") for each in self.open_lines]
         rows = max(self._console.height - SPARE_LINES - len(bars), 1)
@@ -231,7 +231,7 @@ class LiveView:
         table = self._overview if self.is_plain else self._details
         return Group(*bars, "", title, "", *table(statuses, rows))
 
-    def _overview(self, statuses: Sequence[Status], rows: int) -> list[RenderableType]:
+    def _overview(self, statuses: Sequence[WorkerStatus], rows: int) -> list[RenderableType]:
         """Return a row for each machine, the gain and its limits, and the time that is left."""
         step = max((each.get("step") or 0 for each in statuses), default=0)
         planned = max((each.get("steps") or 0 for each in statuses), default=0)
@@ -251,7 +251,7 @@ class LiveView:
         ]
         return [machines.overview_table(shown, rows, planned), "", *filter(None, lines)]
 
-    def _details(self, statuses: Sequence[Status], rows: int) -> list[RenderableType]:
+    def _details(self, statuses: Sequence[WorkerStatus], rows: int) -> list[RenderableType]:
         """Return a row for each worker with its exchanges, and a table of the machines."""
         table = status_table([*map(self._row, statuses[:rows])], hidden=len(statuses) - rows)
         table.expand = True
@@ -266,13 +266,13 @@ class LiveView:
             more += ["", Text(self._describe_speedup(), style="bold green")]
         return [table, *more, "", Text(self._progress_text(), style="dim")]
 
-    def _name(self, status: Status) -> str:
+    def _name(self, status: WorkerStatus) -> str:
         worker = status.get("worker", 0)
         return status.get("name") or (
             self._names[worker] if worker < len(self._names or ()) else str(worker)
         )
 
-    def _row(self, status: Status) -> Row:
+    def _row(self, status: WorkerStatus) -> Row:
         sent = status.get("bytes_sent")
         row = {"worker": self._name(status), **progress_cells(status)}
         row["exchanges"] = format_value(status.get("exchanges"), ".0f")
@@ -296,7 +296,7 @@ class LiveView:
                 self._print(self._progress_text())
 
 
-def progress_cells(status: Status) -> Row:
+def progress_cells(status: WorkerStatus) -> Row:
     """Return the cells that show how far a worker or a network is."""
     state = status.get("state", STATES[0])
     if state == "training" and status.get("catching_up"):
@@ -315,7 +315,9 @@ def progress_cells(status: Status) -> Row:
 # one line
 
 
-def describe_statuses(statuses: Sequence[Status], workers: int = 0, details: bool = True) -> str:
+def describe_statuses(
+    statuses: Sequence[WorkerStatus], workers: int = 0, details: bool = True
+) -> str:
     """Return one line about all workers: "training: 8 workers, steps 300–520 of 1000, loss 0.4, …".
 
     The state is that of the slowest living worker. `workers` is how many the run has, if only some
@@ -359,7 +361,7 @@ def describe_statuses(statuses: Sequence[Status], workers: int = 0, details: boo
     return f"{state}: {', '.join(parts)}"
 
 
-def describe_steps(statuses: Sequence[Status], planned_by: Sequence[Status]) -> str:
+def describe_steps(statuses: Sequence[WorkerStatus], planned_by: Sequence[WorkerStatus]) -> str:
     """Return a text such as "steps 300–520 of 1000"; empty before the first step."""
     steps = [each.get("step") or 0 for each in statuses]
     if not any(steps):
@@ -369,28 +371,28 @@ def describe_steps(statuses: Sequence[Status], planned_by: Sequence[Status]) -> 
     return f"{text} of {planned}" if planned else text
 
 
-def describe_loss(statuses: Sequence[Status]) -> str:
+def describe_loss(statuses: Sequence[WorkerStatus]) -> str:
     """Return a text such as "loss 0.41", the mean of the finite losses; empty without any."""
     losses = [each.get("loss") for each in statuses]
     finite = [loss for loss in losses if loss is not None and math.isfinite(loss)]
     return f"loss {fmean(finite):.3g}" if finite else ""
 
 
-def _doing(status: Status) -> str:
+def _doing(status: WorkerStatus) -> str:
     """Return what keeps a worker from training, if anything does."""
     if status.get("catching_up") and status.get("state") == "training":
         return f"worker {status.get('worker', 0)} is catching up: {status['catching_up']}"
     return status.get("doing", "")
 
 
-def _describe_delays(statuses: Sequence[Status]) -> list[str]:
+def _describe_delays(statuses: Sequence[WorkerStatus]) -> list[str]:
     """Name the workers that others wait for, or that are too slow to matter."""
     texts = [_describe_wait(statuses), _describe_mean(statuses)]
     texts += [*map(contribution.describe_slow_workers, statuses)]
     return [*filter(None, texts)]
 
 
-def _describe_mean(statuses: Sequence[Status]) -> str:
+def _describe_mean(statuses: Sequence[WorkerStatus]) -> str:
     """Describe how far a mean over all workers is; empty if it is soon over."""
     last = max(statuses, key=lambda each: each.get("mean_left_s") or 0, default=None)
     if last is None or (last.get("mean_left_s") or 0) < SHORT_WAIT_S:
@@ -399,7 +401,7 @@ def _describe_mean(statuses: Sequence[Status]) -> str:
     return f"taking the mean of all models: {100 * last['mean_share']:.0f} %, {left} left"
 
 
-def _describe_wait(statuses: Sequence[Status]) -> str:
+def _describe_wait(statuses: Sequence[WorkerStatus]) -> str:
     """Describe which peers the finished workers are waiting for; empty if the wait is short."""
     left_s = {
         peer: seconds
@@ -411,13 +413,13 @@ def _describe_wait(statuses: Sequence[Status]) -> str:
     return describe_wait(left_s)
 
 
-def _state_rank(status: Status) -> int:
+def _state_rank(status: WorkerStatus) -> int:
     """Return the position of a worker's state in `STATES`."""
     state = status.get("state")
     return STATES.index(state) if state in STATES else 0
 
 
-def _describe_ideal_simulation(status: Status) -> str:
+def _describe_ideal_simulation(status: WorkerStatus) -> str:
     """Return the progress line of an ideal simulation, in which exchanges take no time.
 
     For example: "time 12 of 400: 1.2 M events, 340 k/s, loss 0.31, consensus 2.1e-05".
@@ -446,7 +448,7 @@ class SpeedMeter:
         self._seen: dict[Any, deque[tuple[float, int]]] = {}
         """for each worker, when its step has changed, and to which"""
 
-    def __call__(self, statuses: Sequence[Status]) -> str:
+    def __call__(self, statuses: Sequence[WorkerStatus]) -> str:
         """Return a text such as "12.3 steps/s per worker, 0:01:40 left": the mean speed, and the
         time that the slowest worker needs. Empty if no worker trains, or nothing is known yet."""
         now_s = self._clock()
@@ -494,7 +496,7 @@ def steps_per_second(seen: deque[tuple[float, int]], step: int, now_s: float) ->
     return (last - first) / max(last_s - first_s, now_s - first_s - 1 / rate)
 
 
-def _remaining_s(status: Status, rate: float) -> float:
+def _remaining_s(status: WorkerStatus, rate: float) -> float:
     """Return the seconds left of a worker's plan, or else of its epoch; infinity if unknown."""
     steps = status.get("steps") or status.get("end") or status.get("epoch_end")
     if not steps or rate <= 0:

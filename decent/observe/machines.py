@@ -11,7 +11,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 
 from decent.files.machines import ACTIVE, Machine, MembershipRecord, State
-from decent.files.records import Status, Summary
+from decent.files.records import Summary, WorkerStatus
 from decent.observe.formatting import ABSENT, Row, format_metric, format_value, status_table
 
 STYLES = {"lost": "yellow", "silent": "yellow", "failed": "red", "removed": "dim"}
@@ -33,7 +33,7 @@ def machines_of(summary: Summary) -> list[Machine]:
     return found if len(found) > 1 else []
 
 
-def as_machine(name: str, status: Status) -> Machine:
+def as_machine(name: str, status: WorkerStatus) -> Machine:
     """Let a worker stand for a machine, in the table of a run on a single one."""
     state = status.get("state", "starting")
     steps = status.get("own_steps", 0)

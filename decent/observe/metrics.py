@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, cast
 from urllib.request import ProxyHandler, build_opener
 
 from decent.errors import ConfigError
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.observe import contribution
 from decent.observe.live import FAILED, STATES
 from decent.system.sockets import LOOPBACK
@@ -31,21 +31,21 @@ class Metric(NamedTuple):
 
     name: str
     help: str
-    samples: Callable[[Status], Mapping[str, float | None]]
+    samples: Callable[[WorkerStatus], Mapping[str, float | None]]
     label: str = ""
 
 
-def _status_getter(key: str) -> Callable[[Status], Mapping[str, float | None]]:
+def _status_getter(key: str) -> Callable[[WorkerStatus], Mapping[str, float | None]]:
     """Return the function that takes the value of `key` from a status."""
     return lambda status: {"": cast(dict[str, Any], status).get(key)}
 
 
-def _state_samples(status: Status) -> Mapping[str, float | None]:
+def _state_samples(status: WorkerStatus) -> Mapping[str, float | None]:
     present = status.get("state")
     return {state: int(state == present) for state in (*STATES, "ready", *FAILED)}
 
 
-def _seconds_since_exchange(status: Status) -> Mapping[str, float | None]:
+def _seconds_since_exchange(status: WorkerStatus) -> Mapping[str, float | None]:
     if status.get("state") != RUNNING:
         return {}
     now = time.time()
@@ -102,7 +102,7 @@ TIMEOUT_S = 5.0
 
 
 @contextmanager
-def serve_metrics(address: str | None) -> Iterator[Callable[[Sequence[Status]], None]]:
+def serve_metrics(address: str | None) -> Iterator[Callable[[Sequence[WorkerStatus]], None]]:
     """Serve the workers' metrics over HTTP in a `with` block, unless `address` is None.
 
     It is HOST:PORT, or a PORT that only this machine can reach. Yields the function that takes new
@@ -144,7 +144,7 @@ def serve_metrics(address: str | None) -> Iterator[Callable[[Sequence[Status]], 
         server.server_close()
 
 
-def fetch_statuses(address: str) -> list[Status] | None:
+def fetch_statuses(address: str) -> list[WorkerStatus] | None:
     """Return the statuses served at HOST:PORT, or None if there is no valid answer."""
     direct = build_opener(ProxyHandler({}))  # a proxy for the web cannot reach a local network
     try:
@@ -159,9 +159,9 @@ class _Collector:
     """Holds the latest statuses, and gives their known values to prometheus-client."""
 
     def __init__(self) -> None:
-        self.statuses: Sequence[Status] = ()
+        self.statuses: Sequence[WorkerStatus] = ()
 
-    def update(self, statuses: Sequence[Status]) -> None:
+    def update(self, statuses: Sequence[WorkerStatus]) -> None:
         self.statuses = statuses
 
     def collect(self) -> Iterator[Any]:

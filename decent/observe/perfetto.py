@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from decent.errors import ConfigError
-from decent.files.records import Fault
+from decent.files.records import FaultRecord
 from decent.files.run_folder import RunFolder
 from decent.files.writing import replacing_atomically
 from decent.observe.summary import read_summary
@@ -55,7 +55,7 @@ def write_perfetto(run: Path, file: Path) -> int:
 def convert_events(run: Path) -> Iterator[Dict]:
     """Yield the events of all workers in Perfetto's format, one worker after the other."""
     files = RunFolder(run)
-    deaths: list[Fault] = []
+    deaths: list[FaultRecord] = []
     if files.summary.exists():
         summary = read_summary(files.summary)
         deaths = summary["faults"] + summary["restarts"]

@@ -19,7 +19,7 @@ from rich.table import Table
 from rich.text import Text
 
 from decent.config.averaging import METHODS, works_on_edges
-from decent.files.records import IdealSummary, Status, Summary, WorkerSummary
+from decent.files.records import IdealSummary, Summary, WorkerStatus, WorkerSummary
 from decent.files.text_files import make_printable
 from decent.inputs.credentials import hide_in_arguments
 from decent.observe import machines, sites, sooner
@@ -116,7 +116,7 @@ def _overview(summary: Summary) -> list[RenderableType]:
     return ["", title, "", machines.overview_table(shown, MOST)]
 
 
-def _last_status(worker: WorkerSummary, is_interrupted: bool) -> Status:
+def _last_status(worker: WorkerSummary, is_interrupted: bool) -> WorkerStatus:
     state = "done"
     if not worker["alive"]:
         state = "failed"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from decent.files.records import SpeedupEstimate, Status, WorkerResult
+from decent.files.records import SpeedupEstimate, WorkerResult, WorkerStatus
 from decent.runtime.shared.waiting import format_duration
 
 WORTH = 1.05
@@ -31,7 +31,9 @@ LIMITS = {
 }
 
 
-def first_speedup_estimate(records: Iterable[Status | WorkerResult]) -> SpeedupEstimate | None:
+def first_speedup_estimate(
+    records: Iterable[WorkerStatus | WorkerResult],
+) -> SpeedupEstimate | None:
     """Return the speed-up measurement of the worker that is fastest alone, or None."""
     found = [each["sooner"] for each in records if "sooner" in each and each["sooner"]["took_s"]]
     return min(found, key=lambda each: each["alone_s"] / each["took_s"], default=None)

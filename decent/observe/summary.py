@@ -35,8 +35,8 @@ import msgspec
 from decent.config import Config
 from decent.errors import DamagedFile
 from decent.files.records import (
-    Exchanges,
-    Fault,
+    ExchangeCounts,
+    FaultRecord,
     Figures,
     MethodNames,
     Outcome,
@@ -237,7 +237,7 @@ def _method_and_graph(
 def _summarise_worker(me: int, name: str, alive: bool, result: WorkerResult) -> WorkerSummary:
     """Return a worker's part of the summary. Little is known of one that has failed."""
     stats = result.get("stats") or {}
-    exchanges: Exchanges | None = None
+    exchanges: ExchangeCounts | None = None
     if stats:
         exchanges = {
             "started": stats.get("started"),
@@ -305,7 +305,7 @@ def _mean_over_sites(results: Sequence[WorkerResult]) -> Figures:
 # faults
 
 
-def find_faults(outcome: Outcome, apart: bool = False) -> list[Fault]:
+def find_faults(outcome: Outcome, apart: bool = False) -> list[FaultRecord]:
     """Return the faults that follow from the results, such as a worker that never merged.
 
     `apart` is true if workers neither exchange nor merge. An interrupted run has no faults because
@@ -335,14 +335,14 @@ def find_faults(outcome: Outcome, apart: bool = False) -> list[Fault]:
 def describe_faults(summary: Summary) -> list[str]:
     """Return a sentence for each fault, such as "worker 2 died after 3.1 s: killed by signal 9;
     the others were merged without it". Workers that died of the same error share a sentence."""
-    groups: dict[int | tuple[str, bool], list[Fault]] = {}
+    groups: dict[int | tuple[str, bool], list[FaultRecord]] = {}
     for index, fault in enumerate(summary["faults"]):
         death = without_log_path(fault["what"]), fault["worker"] in summary["merged_among"]
         groups.setdefault(index if fault.get("at_s") is None else death, []).append(fault)
     return [_describe_same_faults(summary, faults) for faults in groups.values()]
 
 
-def _describe_same_faults(summary: Summary, faults: list[Fault]) -> str:
+def _describe_same_faults(summary: Summary, faults: list[FaultRecord]) -> str:
     first = faults[0]
     ids = sorted(each["worker"] for each in faults if each["worker"] is not None)
     if not ids:
@@ -363,7 +363,7 @@ def _reported_results(outcome: Outcome) -> list[WorkerResult]:
     return outcome.get("results") or []
 
 
-def _make_fault(worker: int | None, what: str) -> Fault:
+def _make_fault(worker: int | None, what: str) -> FaultRecord:
     return {"worker": worker, "at_s": None, "what": what}
 
 
@@ -420,7 +420,7 @@ def _planned_exchanges(stats: dict[str, Any]) -> int:
     return int((stats.get("started") or 0) + sum((stats.get("skipped") or {}).values()))
 
 
-def _model_file_faults(outcome: Outcome) -> Iterator[Fault]:
+def _model_file_faults(outcome: Outcome) -> Iterator[FaultRecord]:
     """Yield a fault if there are several merged models, and for each that was not written."""
     results = _reported_results(outcome)
     files = sets.result_files(each.get("merged_among") or [] for each in results)

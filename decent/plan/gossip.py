@@ -11,7 +11,7 @@ from decent.topology import Topology
 from decent.topology.capacity import VALUE_BITS, merge_s
 from decent.worker import Limits
 from decent.worker.codes import dense
-from decent.worker.costs import Costs
+from decent.worker.costs import WorkCosts
 from decent.worker.gossip.edge import PIECES
 
 MERGE_BITS = 4
@@ -38,7 +38,7 @@ def forecast_gossip(
     loads = dict(zip(topology.edges, rates.tolist(), strict=True))
     sending_s = merge_s(topology, MANY * bits / VALUE_BITS, loads, uplink_bps) / MANY
     exchanges = 2 * float(rates.sum()) / topology.n
-    working_s = exchanges * parameters * (Costs().send_s + Costs().receive_s)
+    working_s = exchanges * parameters * (WorkCosts().send_s + WorkCosts().receive_s)
     limit = "links" if (rates < np.minimum(wanted, 1.0)).any() else "schedule"
     if max(sending_s, working_s) > step_s:
         exchanges *= step_s / max(sending_s, working_s)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from decent.config import Config
 from decent.errors import ConfigError
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.launcher import launch
 from decent.plan.forecast import StepMeasurements
 
@@ -31,9 +31,9 @@ def measure_script(config: Config) -> tuple[StepMeasurements, int | None]:
     Raises ConfigError if it ends before, or does not use decent.Gossip.
     """
     seen: list[tuple[float, int]] = []  # times at which so many steps were done
-    model: Status = {}
+    model: WorkerStatus = {}
 
-    def watch(statuses: list[Status]) -> None:
+    def watch(statuses: list[WorkerStatus]) -> None:
         for status in statuses:
             model.update(status)
             step = status.get("step") or 0

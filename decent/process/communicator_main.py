@@ -24,7 +24,7 @@ def main(connection: Connection, state_fd: int) -> None:
         spec = calibrate(receive_spec(connection))
         if spec.adopts is None:
             command = commands.decode(connection.recv_bytes())
-            if not isinstance(command, commands.Begin):
+            if not isinstance(command, commands.BeginTraining):
                 return
             spec = replace(spec, adopts=command.adopts)
         kind = RecordedCommunicator if spec.record else Communicator

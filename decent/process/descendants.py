@@ -24,7 +24,7 @@ from decent.runtime.training_process.lifecycle import recorder
 from decent.runtime.training_process.storable import PickledCall
 from decent.runtime.world import Phase, World
 from decent.system import children
-from decent.system.channel import Channel
+from decent.system.channel import SocketConnection
 
 TRAININGS, TRAINER = 0, 1
 """places in the shared memory: how many Gossips were created, and the process of the latest"""
@@ -54,7 +54,7 @@ def _init_spawned_child(
     assignment: WorkerAssignment, connection: socket.socket, shared: Any
 ) -> None:
     here = World(**assignment, before_gossip=partial(_become_trainer, shared))
-    world.set_current(reports.with_supervisor_pipe(here, Channel(connection)))
+    world.set_current(reports.with_supervisor_pipe(here, SocketConnection(connection)))
     script_log.receiver = recorder.receive
     attaching.attach(world.here())
 

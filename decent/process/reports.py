@@ -7,7 +7,7 @@ from dataclasses import replace
 from multiprocessing.connection import Connection
 
 from decent.errors import RuntimeFault
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.runtime.world import World
 from decent.system.channel import can_send_without_blocking
 
@@ -22,7 +22,7 @@ def with_supervisor_pipe(here: World, pipe: Connection) -> World:
     """Return a copy of the `World` that reports to the supervisor over `pipe`."""
     pid = os.getpid()
 
-    def report(status: Status) -> None:
+    def report(status: WorkerStatus) -> None:
         if os.getpid() != pid:
             return  # a process that the script has forked
         try:
@@ -39,7 +39,7 @@ def with_supervisor_pipe(here: World, pipe: Connection) -> World:
     return replace(here, report=report, wait_for_start=wait_for_start)
 
 
-def send_status(pipe: Connection, status: Status) -> None:
+def send_status(pipe: Connection, status: WorkerStatus) -> None:
     """Send a status to the supervisor. If the pipe is full, drop it unless it is important.
 
     The supervisor does not read while it is suspended or starts further workers.

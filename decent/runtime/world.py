@@ -18,7 +18,7 @@ from typing import Any
 
 from decent.config import Config
 from decent.errors import ConfigError
-from decent.files.records import PartLimits, Status
+from decent.files.records import PartLimits, WorkerStatus
 from decent.files.run_folder import RunFolder
 from decent.merge import Merge, are_workers_independent
 from decent.runtime.data.readers import Readers
@@ -52,7 +52,7 @@ class World:
     run: str = "alone"
     folder: Path | None = None
     config: Config = field(default_factory=Config)
-    report: Callable[[Status], None] = lambda status: None
+    report: Callable[[WorkerStatus], None] = lambda status: None
     """sends a status to the launcher (see `Gossip`)"""
     wait_for_start: Callable[[], None] = lambda: None
     """waits until all workers can begin"""

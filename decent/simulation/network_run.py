@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from decent.config import Config
 from decent.errors import ConfigError, RuntimeFault
 from decent.files.journal import Journal
-from decent.files.records import Fault, HeldOut, Outcome, Status, WorkerResult
+from decent.files.records import FaultRecord, HeldOut, Outcome, WorkerResult, WorkerStatus
 from decent.files.run_folder import RunFolder
 from decent.inputs.churn import Change, read_churn
 from decent.learning import Trainer
@@ -44,7 +44,7 @@ from decent.model.vector import (
 from decent.runtime.shared.network_model import Network
 from decent.simulation.churn import ChurnReplay
 from decent.simulation.cluster import ABSENT, Cluster, step_durations
-from decent.simulation.simulated_run import Costs, SimulatedRun, Watch
+from decent.simulation.simulated_run import RunCosts, SimulatedRun, Watch
 from decent.transport import configured
 from decent.worker import Driver, Ledger, Worker
 from decent.worker.wire.messages import Training
@@ -135,7 +135,7 @@ class NetworkRun(SimulatedRun):
         )
         self._replay = ChurnReplay(self.cluster, churn, self._before_change) if churn else None
         self._lost: list[WorkerResult] = []  # of the machines that were removed
-        self._at_change = Costs(0, 0, 0), (0.0, 0.0)  # in all, and for an average machine
+        self._at_change = RunCosts(0, 0, 0), (0.0, 0.0)  # in all, and for an average machine
 
     def _before_change(self, change: Change) -> None:
         """Keep the costs so far, because a machine is about to join or to be lost."""
@@ -158,7 +158,7 @@ class NetworkRun(SimulatedRun):
             return self._replay.names
         return {me: self.topology.name(me) for me in range(self.n)}
 
-    def per_worker(self, costs: Costs) -> tuple[float, float]:
+    def per_worker(self, costs: RunCosts) -> tuple[float, float]:
         """Divide the costs between two changes by the machines that were there."""
         before, (gradients, sent) = self._at_change
         machines = len(self._present())
@@ -306,13 +306,13 @@ class NetworkRun(SimulatedRun):
         alive = self.cluster.alive
         return [me for me in alive if not self.cluster.workers[me].joining] or alive
 
-    def costs(self) -> Costs:
+    def costs(self) -> RunCosts:
         """Return the costs so far; a mean over all workers is n − 1 exchanges."""
         contexts = [self.cluster.workers[me].context for me in self._present()]
         stats = [vars(each.stats) for each in contexts] + [each["stats"] for each in self._lost]
         means = [each["means"] for each in stats]
         ends = 2 if self.config.exchange.codec == "sign" else 1  # that count an exchange
-        return Costs(
+        return RunCosts(
             time=self.cluster.now_s / self.config.simulation.step_s,
             gradients=sum(each.clock.steps for each in contexts)
             + sum(each["own_steps"] for each in self._lost),
@@ -354,14 +354,14 @@ class NetworkRun(SimulatedRun):
         """Provide the model of `worker` with these parameters, and restore it afterwards."""
         return self.trainers[worker].model_at(point.numpy())
 
-    def status(self) -> list[Status]:
+    def status(self) -> list[WorkerStatus]:
         """Return the present state of each worker for the live view."""
         return [
             self._worker_status(me, self.cluster.workers[me]) | {"name": name}
             for me, name in sorted(self._present().items())
         ]
 
-    def _worker_status(self, me: int, worker: Worker) -> Status:
+    def _worker_status(self, me: int, worker: Worker) -> WorkerStatus:
         stats = worker.context.stats
         state = "training"
         if me in self.cluster.down:
@@ -458,7 +458,7 @@ class NetworkRun(SimulatedRun):
 
     def details(self) -> Outcome:
         """Return the curve, virtual time, faults and held-out losses, for the run's outcome."""
-        faults: list[Fault] = [
+        faults: list[FaultRecord] = [
             {"worker": me, "at_s": round(self.cluster.died_s[me], 3), "what": cause}
             for me, cause in self.cluster.down.items()
             if cause != ABSENT

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from decent.config import Config
 from decent.files.journal import Journal
-from decent.files.records import Outcome, Status, WorkerResult
+from decent.files.records import Outcome, WorkerResult, WorkerStatus
 from decent.files.run_folder import RunFolder
 from decent.learning.objective import consensus_distance
 from decent.learning.result import ResultWriter
@@ -31,7 +31,7 @@ from decent.model.buffers import WeightedModel
 from decent.model.run_adapters import has_adapters, merge_adapters
 from decent.model.vector import Layout, Vector
 
-Watch = Callable[[list[Status]], object]
+Watch = Callable[[list[WorkerStatus]], object]
 MEASURED_IN_RUN = 4
 """The largest number of local models that are measured at one point of the curve."""
 LOCAL_MEASUREMENTS = 10
@@ -57,7 +57,7 @@ def jensen_shannon_divergence(predictions: Sequence[Tensor]) -> float:
     return float(entropies[0] - entropies[1:].mean())
 
 
-class Costs(NamedTuple):
+class RunCosts(NamedTuple):
     """The costs of a run so far, summed over all workers and replicas."""
 
     time: float  # in expected steps
@@ -101,7 +101,7 @@ class SimulatedRun(ABC):
         """Simulate to the end, recording the training curve and passing progress to `watch`."""
 
     @abstractmethod
-    def costs(self) -> Costs:
+    def costs(self) -> RunCosts:
         """Return the costs so far."""
 
     @abstractmethod
@@ -133,7 +133,7 @@ class SimulatedRun(ABC):
         """The workers that have not failed."""
         return range(self.n)
 
-    def per_worker(self, costs: Costs) -> tuple[float, float]:
+    def per_worker(self, costs: RunCosts) -> tuple[float, float]:
         """Return the gradients and bytes of `costs` for an average worker."""
         workers = self.n * self.replicas
         return costs.gradients / workers, (costs.bytes or 0) / workers

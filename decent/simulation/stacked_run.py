@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from decent.config import Config
 from decent.errors import ConfigError
-from decent.files.records import IdealSummary, Outcome, Status, WorkerResult
+from decent.files.records import IdealSummary, Outcome, WorkerResult, WorkerStatus
 from decent.learning.local_optimizer import LocalOptimizer, make_local_optimizer
 from decent.learning.objective import BatchedTask, Objective, starting_points
 from decent.learning.optimizer import check_step_size, default_optimizer, make_optimizer
@@ -74,7 +74,7 @@ class StackedRun(SimulatedRun):
         """Return the objective's measures of one replica's parameters."""
         return self.objective.measures(points)
 
-    def status(self) -> Status:
+    def status(self) -> WorkerStatus:
         """Return the present state for the live view."""
         costs = self.costs()
         latest = self.curve[-1] if self.curve else {}

@@ -11,7 +11,7 @@ from decent.config.objects import with_names
 from decent.errors import RuntimeFault
 from decent.inputs import toml
 from decent.observe.report.figure import DEFAULT_FILES, write_figure
-from decent.observe.report.groups import Group, read_sweep, write_csv
+from decent.observe.report.groups import RunGroup, read_sweep, write_csv
 from decent.sweep.differences import describe_differences
 from decent.sweep.file import plan_sweep
 from decent.sweep.tuning import SweepRun
@@ -23,7 +23,7 @@ class SweepResult:
 
     folder: Path
     metric: str
-    lines: list[Group]
+    lines: list[RunGroup]
     """one for each `case` and `method`, with its `graph`, its tuned `values` and its `runs`. A run
     has `curves` and `final` values, by the name of their measure"""
 

@@ -9,14 +9,14 @@ from typing import Any
 
 from decent import config as configs
 from decent.files.run_folder import RunFolder
-from decent.observe.report.groups import Group
+from decent.observe.report.groups import RunGroup
 from decent.simulation import round_names, unused
 
 HIDDEN = "seed", "defaulted", "runtime.trace", "runtime.ledger", "topology.name", "method.rounds"
 """They do not change a line, or the table shows them as its graph."""
 
 
-def describe_differences(groups: Sequence[Group]) -> list[str]:
+def describe_differences(groups: Sequence[RunGroup]) -> list[str]:
     """Return a text for each method, with the settings that not all methods of its case have."""
     texts: dict[tuple[str, str], list[str]] = {}  # method and settings → cases
     for case, lines in groupby([each for each in groups if each.runs], lambda each: each.case):
@@ -39,7 +39,7 @@ def describe_differences(groups: Sequence[Group]) -> list[str]:
     ]
 
 
-def _settings_of(line: Group) -> tuple[dict[str, Any], list[str]]:
+def _settings_of(line: RunGroup) -> tuple[dict[str, Any], list[str]]:
     """Return all settings of a line, and the keys that have an effect and are not in the table."""
     config = configs.load(RunFolder(line.runs[0].folder).config)
     every = unused.dotted_keys(config) | {"work.shared": config.shares_progress}
@@ -57,7 +57,7 @@ def _shown(value: Any) -> str:
     return Path(value).name if isinstance(value, str) and Path(value).is_absolute() else str(value)
 
 
-def warn_of_equal_lines(groups: Sequence[Group]) -> Iterator[str]:
+def warn_of_equal_lines(groups: Sequence[RunGroup]) -> Iterator[str]:
     """Yield a warning for two methods of a case, or two cases of a method, with equal results."""
     for one, other in combinations([each for each in groups if each.runs], 2):
         are_compared = one.case == other.case or one.method == other.method
@@ -69,5 +69,5 @@ def warn_of_equal_lines(groups: Sequence[Group]) -> Iterator[str]:
             )
 
 
-def _results(line: Group) -> list[object]:
+def _results(line: RunGroup) -> list[object]:
     return [(run.final, run.total) for run in line.runs]

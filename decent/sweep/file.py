@@ -50,7 +50,7 @@ class Candidate:
 
 
 @dataclass(frozen=True)
-class Cell:
+class MethodInCase:
     """One method in one case."""
 
     case: str
@@ -69,7 +69,7 @@ class Sweep:
     home: Path
     tune: Tune
     seeds: tuple[int, ...]
-    cells: list[Cell]
+    cells: list[MethodInCase]
 
 
 def read_sweep_file(path: Path, script: Sequence[str] = ()) -> Sweep:
@@ -142,7 +142,9 @@ def _cases(file: SweepFile) -> Iterator[tuple[str, Settings]]:
         yield ", ".join(filter(None, (name, case))), settings
 
 
-def _make_cell(file: SweepFile, tune: Tune, case: str, of_case: Settings, method: str) -> Cell:
+def _make_cell(
+    file: SweepFile, tune: Tune, case: str, of_case: Settings, method: str
+) -> MethodInCase:
     """Plan all runs of a method in a case. What these two set themselves is not tuned."""
     of_method = dict(file.methods[method])
     common = {key: value for key, value in file.tune.items() if key not in Tune.__struct_fields__}
@@ -157,7 +159,7 @@ def _make_cell(file: SweepFile, tune: Tune, case: str, of_case: Settings, method
         if not isinstance(values, list) or not values:
             remedy = "[tune] also has the keys seed, metric and best"
             raise ConfigError(f"tune.{key} = {values!r}", "a list of values to try", remedy)
-    cell = Cell(case, method, grid, [])
+    cell = MethodInCase(case, method, grid, [])
     for point in product(*grid.values()):
         values = dict(zip(grid, point, strict=True))
         label = ", ".join(filter(None, (str(cell), describe_values(values))))

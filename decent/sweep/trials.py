@@ -18,7 +18,7 @@ import msgspec
 from decent import execution, simulation
 from decent.config import overrides
 from decent.errors import ConfigError, InputError, InputWarning, RuntimeFault
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.files.writing import read_stored, write_stored
 from decent.inputs.trust import is_import_path
 from decent.launcher import secret_arguments
@@ -45,7 +45,7 @@ class Trial:
     """A run of a sweep. Trials with the same `folder` have the same result."""
 
     label: str
-    plan: execution.Plan
+    plan: execution.CheckedRun
     folder: str
     """relative to the folder of the sweep"""
     notices: list[str]
@@ -145,7 +145,7 @@ class _Started(BaseException):
 def check_trial(trial: Trial, out: Path) -> None:
     """Start a run and drop it. This checks what needs torch: task, method and optimizer."""
 
-    def stop(statuses: list[Status]) -> None:
+    def stop(statuses: list[WorkerStatus]) -> None:
         raise _Started
 
     with suppress(_Started, RuntimeFault), warnings.catch_warnings(action="ignore"):

@@ -24,7 +24,7 @@ from decent.observe.report.groups import (
 )
 from decent.sweep.code import changed_files
 from decent.sweep.differences import warn_of_equal_lines
-from decent.sweep.file import Candidate, Cell, Sweep
+from decent.sweep.file import Candidate, MethodInCase, Sweep
 from decent.sweep.pool import Pool
 from decent.sweep.trials import FINISHED, Trial, check_trial, run_trial
 from decent.system.resources import cores
@@ -160,7 +160,7 @@ class SweepRun:
             raise ConfigError(f"tune.metric: {trial} has no {self._metric}", remedy=remedy)
         return final[self._metric]
 
-    def _select(self, cell: Cell) -> Candidate | None:
+    def _select(self, cell: MethodInCase) -> Candidate | None:
         """Return the best point on the tuning seed, or None if all have diverged."""
         if len(cell.candidates) == 1:
             return cell.candidates[0]
@@ -182,7 +182,7 @@ class SweepRun:
                 )
         return best
 
-    def _describe(self, cell: Cell, best: Candidate | None) -> Selection:
+    def _describe(self, cell: MethodInCase, best: Candidate | None) -> Selection:
         """Return what sweep.json says about a cell, and warn of reported seeds that diverged."""
         selection = Selection(cell.case, cell.method)
         if len(cell.candidates) > 1:

@@ -10,7 +10,7 @@ from multiprocessing import connection
 from typing import Any
 
 
-class Channel(connection.Connection):
+class SocketConnection(connection.Connection):
     """A multiprocessing connection over a socket, which can also be polled on Windows."""
 
     def __init__(self, connected: socket.socket) -> None:

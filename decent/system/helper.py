@@ -18,7 +18,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 from decent.system import FAST_PATHS, memory, signals
-from decent.system.channel import Channel, wait
+from decent.system.channel import SocketConnection, wait
 from decent.system.children import Parent
 from decent.system.fork import Fork
 from decent.system.locks import FamilyLock, PathLock
@@ -57,7 +57,7 @@ def start(main: str, shared: int, lock: FamilyLock | None) -> tuple[Process, Con
         return spawned.process, spawned.channel
     process, ours = _forks.pop(os.getpid(), None) or _new_interpreter(main)
     socket.send_fds(ours, [b" "], [shared] if lock is None else [shared, lock.own.descriptor])
-    return process, Channel(ours)
+    return process, SocketConnection(ours)
 
 
 def _new_interpreter(main: str) -> tuple[subprocess.Popen[bytes], socket.socket]:
@@ -84,7 +84,7 @@ def _receive_and_run(main: Main, connection: socket.socket) -> None:
     except ConnectionResetError:
         return
     if message:
-        main(Channel(connection), descriptors[0])
+        main(SocketConnection(connection), descriptors[0])
 
 
 def _open_and_run(main: str, name: str, locked: Path | None, channel: Connection) -> None:

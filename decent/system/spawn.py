@@ -23,7 +23,7 @@ from typing import Any, NoReturn
 
 from decent.errors import RuntimeFault
 from decent.system import signals
-from decent.system.channel import Channel, wait
+from decent.system.channel import SocketConnection, wait
 
 PROGRAM = (
     "import json, sys; given = json.loads(sys.stdin.buffer.readline()); "
@@ -68,7 +68,7 @@ class SpawnedProcess:
             assert self.process.stdin is not None
             with suppress(OSError), self.process.stdin as stdin:  # `_accept` notices its end
                 stdin.write(json.dumps(given).encode() + b"\n")
-            self.channel = Channel(self._accept(listener, child, parent))
+            self.channel = SocketConnection(self._accept(listener, child, parent))
             self.control = self._accept(listener, child, parent)
         with suppress(OSError):  # the caller notices its end
             self.channel.send((main, arguments))
@@ -127,7 +127,7 @@ def run_child(given: dict[str, Any]) -> NoReturn:
     """Connect to the parent, call the function that it sends, and end this process."""
     connection, control = _connect_to_parent(given), _connect_to_parent(given)
     threading.Thread(target=_listen_for_interrupts, args=(control,), daemon=True).start()
-    code = _call_main(Channel(connection.dup()))
+    code = _call_main(SocketConnection(connection.dup()))
     signals.ignore()
     for stream in (sys.stdout, sys.stderr):
         with suppress(AttributeError, OSError, ValueError):
@@ -155,7 +155,7 @@ def _listen_for_interrupts(control: socket.socket) -> None:
             signals.interrupt_self()
 
 
-def _call_main(channel: Channel) -> int:
+def _call_main(channel: SocketConnection) -> int:
     """Call the parent's function, and return the exit code."""
     try:
         main, arguments = channel.recv()

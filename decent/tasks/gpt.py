@@ -27,7 +27,7 @@ class GPT(nn.Module):
     def __init__(self, tokens: int, width: int, layers: int, heads: int) -> None:
         super().__init__()
         self.table = nn.Embedding(tokens, width)
-        self.blocks = nn.ModuleList(Block(width, heads) for _ in range(layers))
+        self.blocks = nn.ModuleList(TransformerLayer(width, heads) for _ in range(layers))
         self.norm = nn.LayerNorm(width, bias=False)
         nn.init.normal_(self.table.weight, std=0.02)
         for name, weight in self.blocks.named_parameters():
@@ -43,7 +43,7 @@ class GPT(nn.Module):
         return linear(self.norm(x), self.table.weight)
 
 
-class Block(nn.Module):
+class TransformerLayer(nn.Module):
     """One layer: causal attention, then an MLP at each position."""
 
     def __init__(self, width: int, heads: int) -> None:

@@ -105,8 +105,8 @@ class CongestionWindow:
         self.bytes = min(max(self.bytes + change, WINDOW_BYTES[0]), WINDOW_BYTES[1])
 
 
-class Writer:
-    """Sends a stream of bytes to a `Reader`."""
+class StreamWriter:
+    """Sends a stream of bytes to a `StreamReader`."""
 
     def __init__(self, records: EncryptedRecordSocket) -> None:
         self._records = records
@@ -147,8 +147,8 @@ class Writer:
         self._bytes_in_flight -= size
 
 
-class Reader:
-    """Receives the stream of a `Writer`."""
+class StreamReader:
+    """Receives the stream of a `StreamWriter`."""
 
     def __init__(self, records: EncryptedRecordSocket) -> None:
         self._records = records

@@ -9,7 +9,13 @@ from __future__ import annotations
 import threading
 from contextlib import suppress
 
-from decent.transport.routers import ForwardingDeclined, NatPmpRouter, NoAnswer, Router, UpnpRouter
+from decent.transport.routers import (
+    ForwardingDeclined,
+    HomeRouter,
+    NatPmpRouter,
+    NoAnswer,
+    UpnpRouter,
+)
 
 LEASE_S = 300
 RENEW_S = 60.0
@@ -21,7 +27,7 @@ class PortMapping:
     Raises NoAnswer and Declined.
     """
 
-    def __init__(self, router: Router, port: int, outer_port: int) -> None:
+    def __init__(self, router: HomeRouter, port: int, outer_port: int) -> None:
         self.outer = router.forward(port, outer_port, LEASE_S)
         self.protocol = router.protocol
         self.is_permanent = not router.lease_s

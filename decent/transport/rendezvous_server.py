@@ -58,7 +58,7 @@ STATUS = "#status"
 Leaving = Literal["", "free", "ended"]
 
 
-class Request(msgspec.Struct, array_like=True):
+class RendezvousRequest(msgspec.Struct, array_like=True):
     """A machine's request to the rendezvous server, on behalf of its `workers`.
 
     `name` is the name of the run that the user has chosen; `run` is its unique id, once the client
@@ -82,7 +82,7 @@ class Request(msgspec.Struct, array_like=True):
     version: Version | None = None
     short_status: bytes = b""
 
-    def signed(self, token: str) -> Request:
+    def signed(self, token: str) -> RendezvousRequest:
         """Return a copy of this request, signed with an HMAC whose key is `token`."""
         # only the fields up to the proof, because a server of another version may drop the others
         before = self.__struct_fields__.index("proof")
@@ -126,7 +126,7 @@ class _Run:
         self._long_answers: dict[str, tuple[int, bool]] = {}  # by machine: `since`, and if in pages
         self._asked_s: dict[str, float] = {}  # by machine, the latest last
 
-    def answer(self, request: Request) -> Response:
+    def answer(self, request: RendezvousRequest) -> Response:
         now_s = time.perf_counter()
         if request.version is not None:
             self.versions.add(request.version)
@@ -179,7 +179,7 @@ class _Run:
             self._texts.pop(machine, None)
 
     def _next_page_of_records(
-        self, request: Request, new: list[tuple[int, str]]
+        self, request: RendezvousRequest, new: list[tuple[int, str]]
     ) -> list[tuple[int, str]]:
         """Return the `new` records to send in this response: all, or one page for a slow client.
 
@@ -202,7 +202,7 @@ class _Run:
         now_s = time.perf_counter()
         return any(now_s < until_s < math.inf for _, until_s in [*self._locations.values()])
 
-    def is_over_for(self, request: Request) -> bool:
+    def is_over_for(self, request: RendezvousRequest) -> bool:
         """Return whether this run has ended, so that `request` starts a new one in its place."""
         if request.run == self.run or not request.workers or self.active:
             return False
@@ -265,7 +265,7 @@ class RendezvousServer:
     def _answer(self, message: bytes) -> bytes:
         """Return the response to a message; nothing if the message is invalid."""
         try:
-            request = msgspec.msgpack.decode(message, type=Request)
+            request = msgspec.msgpack.decode(message, type=RendezvousRequest)
         except (ValueError, RecursionError):
             return b""
         runs = self._runs_for(request)
@@ -280,7 +280,7 @@ class RendezvousServer:
         response.server = self.id
         return msgspec.msgpack.encode(response)
 
-    def _runs_for(self, request: Request) -> dict[str, _Run] | None:
+    def _runs_for(self, request: RendezvousRequest) -> dict[str, _Run] | None:
         """Return the runs, by name, that the request may access; None if access is denied."""
         expected = request.signed(self._token).proof
         if hmac.compare_digest(request.proof.encode(), expected.encode()):
@@ -315,7 +315,7 @@ class RendezvousClient:
         self._address = _zeromq_address(host, port)
         self._socket.connect(self._address)
 
-    def ask(self, request: Request) -> Response | None:
+    def ask(self, request: RendezvousRequest) -> Response | None:
         """Return the server's response, or None if it does not answer."""
         with self._lock:
             request = msgspec.structs.replace(request, version=OWN).signed(self._token)

@@ -39,7 +39,7 @@ class ForwardingDeclined(DecentError):
     """The router has answered, but forwards no port. The text says why."""
 
 
-class Router(Protocol):
+class HomeRouter(Protocol):
     """A router that forwards a `port` of this machine. Its methods raise NoAnswer and Declined."""
 
     protocol: str

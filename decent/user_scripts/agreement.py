@@ -7,7 +7,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping
 
 from decent.errors import ConfigError, DataDiffer
-from decent.worker.parts.positions import PeerProgress
+from decent.worker.parts.positions import PeerPosition
 from decent.worker.wire.messages import Job, PartStage, StepFacts
 
 NAMES = "batch size", "number of batches in a step", "number of steps"
@@ -74,7 +74,7 @@ class StepAgreement:
             self._widest.pop(oldest, None)
 
     def compare(
-        self, peers: Mapping[int, PeerProgress], is_whole: bool, ahead: int, since: int = 0
+        self, peers: Mapping[int, PeerPosition], is_whole: bool, ahead: int, since: int = 0
     ) -> list[str]:
         """Return the differences in steps that both this worker and a peer have made by now.
 
@@ -161,18 +161,18 @@ def has_other_first_batch(own: Job, others: Iterable[Job]) -> bool:
     return bool(own.first_batch and digests - {0, own.first_batch})
 
 
-def eldest(me: int, since: int, peers: Mapping[int, PeerProgress]) -> int:
+def eldest(me: int, since: int, peers: Mapping[int, PeerPosition]) -> int:
     """Return the worker that has kept up with the run longest; of several, the lowest number."""
     return min([(since, me), *((each.part.tenure.since, k) for k, each in peers.items())])[1]
 
 
-def has_eldest_ended(me: int, since: int, step: int, peers: Mapping[int, PeerProgress]) -> bool:
+def has_eldest_ended(me: int, since: int, step: int, peers: Mapping[int, PeerPosition]) -> bool:
     """Return whether the script of the `eldest` worker has ended its training before `step`."""
     first = peers.get(eldest(me, since, peers))
     return first is not None and first.part.stage is PartStage.ENDED and first.step < step
 
 
-def describe_unequal_ends(workers: Mapping[int, PeerProgress]) -> str:
+def describe_unequal_ends(workers: Mapping[int, PeerPosition]) -> str:
     """Return a warning if one worker's script has ended before another's; else an empty text."""
     ended = [(each.step, k) for k, each in workers.items() if each.part.stage is PartStage.ENDED]
     last, later = max((each.step, k) for k, each in workers.items())

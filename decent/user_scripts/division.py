@@ -29,8 +29,8 @@ from decent.user_scripts.model import ScriptModel
 from decent.user_scripts.random_numbers import GENERATORS
 from decent.worker.parts.chooser import PartChooser
 from decent.worker.parts.coverage import Coverage
-from decent.worker.parts.positions import PeerProgress, expected_step_s
-from decent.worker.parts.slices import Grid
+from decent.worker.parts.positions import PeerPosition, expected_step_s
+from decent.worker.parts.slices import PartSizes
 from decent.worker.wire.messages import Job, Restore, SharedValue
 
 TELL_S = 0.1
@@ -327,9 +327,9 @@ class StepDivision:
         world = self._world
         chooser = self._chooser
         if chosen.way is SplitMode.BATCH:
-            grid = Grid.of_samples(chosen.items, chosen.least, world.n)
+            grid = PartSizes.of_samples(chosen.items, chosen.least, world.n)
         else:
-            grid = Grid.of_batches(chosen.items)
+            grid = PartSizes.of_batches(chosen.items)
         chooser.divide(grid, time.perf_counter(), 0 if self._gossip.weighs_parts else world.n)
         if "most" in world.limits:
             room = max(world.limits["most"], self._card.room(world.limits["most"]))
@@ -397,7 +397,7 @@ class StepDivision:
         if why := self._why_no_part():
             self._gossip.warn(f"worker {me} had no part of the last steps: {why}")
         peers = self._gossip.peers(None)
-        own = PeerProgress(self._gossip.steps, self._chooser.report())
+        own = PeerPosition(self._gossip.steps, self._chooser.report())
         if text := agreement.describe_unequal_ends({**peers, me: own}):
             self._gossip.warn(text)
         self._account_for_steps(peers)
@@ -406,7 +406,7 @@ class StepDivision:
         for worker, slices in self._gossip.trained_slices():
             self.coverage.hear(worker, slices)
 
-    def _account_for_steps(self, peers: Mapping[int, PeerProgress]) -> None:
+    def _account_for_steps(self, peers: Mapping[int, PeerPosition]) -> None:
         """Tell the summary how many samples were left out, and for whom this worker has waited."""
         self._note_slices()
         took_s = time.perf_counter() - self._began_s

@@ -27,7 +27,7 @@ from tempfile import gettempdir
 from types import ModuleType
 from typing import Any
 
-from decent.files.hidden import Overlay, files_below, reveal
+from decent.files.hidden import HiddenFiles, files_below, reveal
 from decent.runtime.shared.imports import after_import
 from decent.system import WINDOWS
 from decent.system.shell import quote
@@ -115,7 +115,7 @@ class OwnFiles:
     `is_main_behind` returns whether the main process may have yet to reach this line of the script.
     """
 
-    _overlay: Overlay
+    _overlay: HiddenFiles
 
     def __init__(
         self, wait: Callable[[], None], is_main_behind: Callable[[], bool] = lambda: False
@@ -137,7 +137,7 @@ class OwnFiles:
 
     def begin(self, run: Path, hidden: Path, is_main: bool) -> None:
         """Start redirecting writes to the folder `hidden`; in the main process, only on request."""
-        self._overlay = Overlay(hidden, run, self._wait)
+        self._overlay = HiddenFiles(hidden, run, self._wait)
         self._is_main = is_main
         gettempdir()  # which tries to write there, once
         after_import(FUNCTIONS, self._replace_functions)

@@ -16,11 +16,11 @@ from decent.learning.scaled_rates import lr_scaling_power
 from decent.runtime.training_process.gossip import REPORT_S, Gossip
 from decent.runtime.training_process.progress import PAUSE_S
 from decent.runtime.training_process.session import PeerSession
-from decent.runtime.training_process.site import Site
+from decent.runtime.training_process.site import SiteSteps
 from decent.runtime.training_process.storable import restore_random_states
 from decent.runtime.world import World
 from decent.schedule import may_need_plan
-from decent.worker.parts.positions import PeerProgress
+from decent.worker.parts.positions import PeerPosition
 from decent.worker.wire.messages import Job, Part, PartStage, Slices
 
 KEPT = "attached"
@@ -78,7 +78,7 @@ class AttachedGossip(Gossip):
         return self._session if isinstance(self._session, PeerSession) else None
 
     @property
-    def site(self) -> Site | None:
+    def site(self) -> SiteSteps | None:
         """This worker's steps and ticks; None unless it has peers, and private data."""
         return self._state.site
 
@@ -191,7 +191,7 @@ class AttachedGossip(Gossip):
         self._state.progress.batch = batch_size
         self._state.progress.send_progress(at_once=True, always=True)
 
-    def peers(self, wait_s: float | None) -> Mapping[int, PeerProgress]:
+    def peers(self, wait_s: float | None) -> Mapping[int, PeerPosition]:
         """Return the living peers that have the same data, waiting at most `wait_s` for updates."""
         own = self._state.progress.announced_data_fingerprint
         found = {}
@@ -201,7 +201,7 @@ class AttachedGossip(Gossip):
             if report.training.data in (0, own) or not own:
                 part = report.training.part
                 # The communicator may send a part before it has counted the latest steps.
-                found[worker] = PeerProgress(part.last_step or report.step, part, report.ended)
+                found[worker] = PeerPosition(part.last_step or report.step, part, report.ended)
         return found
 
     def wait_for_first_parts(self) -> None:

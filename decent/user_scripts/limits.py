@@ -15,11 +15,11 @@ import torch
 from torch import nn
 
 from decent.errors import describe_exception
-from decent.files.records import PartLimits, Status
+from decent.files.records import PartLimits, WorkerStatus
 from decent.files.worker_log import say
 from decent.runtime.shared.processes import FAILED
 from decent.runtime.world import World
-from decent.worker.parts.slices import Grid
+from decent.worker.parts.slices import PartSizes
 
 CEILING = 7 / 8
 """Parts stay below this share of a size for which memory was lacking."""
@@ -87,7 +87,7 @@ def restart(world: World, limits: PartLimits, why: str) -> NoReturn:
     fail(world, why, {"limits": limits})
 
 
-def fail(world: World, why: str, status: Status | None = None) -> NoReturn:
+def fail(world: World, why: str, status: WorkerStatus | None = None) -> NoReturn:
     """End this process with an error, which its script cannot catch."""
     say(f"worker {world.me}: {why}")
     world.report({"error": ("", why), **(status or {})})
@@ -132,7 +132,9 @@ class Card:
         self._api.empty_cache()
 
 
-def limit_of_spilling_card(room: int, present: int, grid: Grid, others: Collection[int]) -> int:
+def limit_of_spilling_card(
+    room: int, present: int, grid: PartSizes, others: Collection[int]
+) -> int:
     """Return the limit of a card that is slow beyond `room` samples, and has the `present` limit.
 
     `others` are the limits of the peers, with 0 for none. It rather spills than leave samples out.

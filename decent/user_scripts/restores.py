@@ -22,7 +22,7 @@ from decent.runtime.shared.waiting import Reminder, Stalls, name_workers
 from decent.runtime.training_process.session import PeerSession
 from decent.user_scripts.division import POLL_S, StepDivision
 from decent.user_scripts.gossip import AttachedGossip
-from decent.worker.parts.positions import PeerProgress, Positions, expected_step_s
+from decent.worker.parts.positions import PeerPosition, Positions, expected_step_s
 from decent.worker.wire.messages import Restore
 
 LEAST_CHANGE = 0.01
@@ -91,7 +91,7 @@ class Restores:
         division.restore = Restore(number, 0 if pass_end is None else step)
         last = max(step, positions.lead, min(pass_end or 0, step + LATE_STEPS_IN_PASS)) + LATE_STEPS
 
-        def may_restore(peer: PeerProgress) -> bool:
+        def may_restore(peer: PeerPosition) -> bool:
             is_near = step - positions.far <= peer.step <= last
             return is_near and peer.trains and peer.part.restore.number < number
 
@@ -104,7 +104,7 @@ class Restores:
             positions.step = division.restore.step
             self._gossip.advance_without_training(positions.step)
 
-    def _wait_for(self, is_awaited: Callable[[PeerProgress], bool]) -> None:
+    def _wait_for(self, is_awaited: Callable[[PeerPosition], bool]) -> None:
         world = self._gossip.world
         stalls = Stalls()
         with Reminder(world.me, world.report) as reminder:

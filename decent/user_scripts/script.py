@@ -50,7 +50,7 @@ from decent.user_scripts.fast_forward.writes import Hidden, ScriptWrites
 from decent.user_scripts.files import OwnFiles
 from decent.user_scripts.loaders import LoaderTracker, Start
 from decent.user_scripts.losses import graph
-from decent.user_scripts.losses.terms import Terms
+from decent.user_scripts.losses.terms import LossTerms
 from decent.user_scripts.main_process import LocalBarriers, first_local_worker, is_main
 from decent.user_scripts.model import ScriptModel, optimized_parameters
 from decent.user_scripts.own_steps import OwnSteps
@@ -476,7 +476,7 @@ class ScriptObserver:
         if training is not None:
             training.on_loss(loss)
             factor = training.gradient_factor
-            if factor > 1 and not (Terms(loss).have_samples or _has_parameters(loss)):
+            if factor > 1 and not (LossTerms(loss).have_samples or _has_parameters(loss)):
                 factor = 1.0  # it only hands on cached gradients, which have the factor already
         if _may_divide(here()) and current is not None and current.is_cut_known:
             losses = current.source.losses

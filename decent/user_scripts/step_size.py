@@ -48,7 +48,7 @@ def note_overflow(optimizer: Optimizer, is_skipped: bool = False) -> None:
     _overflows[optimizer] = is_skipped or getattr(optimizer, "found_inf", False)
 
 
-class StepSize:
+class BatchRateFactor:
     """Estimates the learning-rate `factor` that makes up for a smaller batch under Adam."""
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:

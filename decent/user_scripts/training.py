@@ -47,7 +47,7 @@ from decent.user_scripts.model import ScriptModel
 from decent.user_scripts.overlap import SHORTEST_S, StepOverlap
 from decent.user_scripts.own_steps import ScriptOptimizer
 from decent.user_scripts.restores import RestoreDetector, Restores
-from decent.user_scripts.step_size import GradientNorm, OwnRule, StepSize
+from decent.user_scripts.step_size import BatchRateFactor, GradientNorm, OwnRule
 from decent.worker.parts.chooser import DISTURBED, PartChooser, TimedStep
 from decent.worker.parts.slices import NOTHING, WHOLE, BatchSlice
 from decent.worker.parts.speedup import FIRST_TRIAL_S, Gain
@@ -144,7 +144,7 @@ class ScriptTraining:
         else:
             self.catch_up.begin_earlier_training(last)
         self.repeated = RepeatedSteps(model.learnable)
-        self._step_size = StepSize(self.optimizers) if self.gossip.scales_rates else None
+        self._step_size = BatchRateFactor(self.optimizers) if self.gossip.scales_rates else None
         self._meetings = None
         session = self.gossip.peer_session
         common = session.common_model if session else None

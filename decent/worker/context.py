@@ -14,7 +14,7 @@ from decent.errors import RuntimeFault
 from decent.schedule.readings import Outcome
 from decent.worker.bandwidth import TokenBucket
 from decent.worker.contacts.history import ContactHistory
-from decent.worker.costs import Costs, RunLoop, run_here
+from decent.worker.costs import RunLoop, WorkCosts, run_here
 from decent.worker.deferred import DeferredWork
 from decent.worker.handover import ModelCopyLag
 from decent.worker.instrument import Instrument
@@ -80,7 +80,7 @@ class Limits:
     """Such a model has about so many pieces or more, so that each arrives soon after it is read."""
     gossip_piece: int = 1 << 17
     """the fewest values in a piece of gossip in one bit, because each takes its own messages"""
-    costs: Costs = field(default_factory=Costs)
+    costs: WorkCosts = field(default_factory=WorkCosts)
     effort: float = 1.0
     """the fraction of their usual processor time that continuous means take"""
     weighs_by_speed: bool = False

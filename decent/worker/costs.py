@@ -10,7 +10,7 @@ from decent.worker.slots import Array
 Sum = TypeVar("Sum", float, Array)
 
 
-class Costs(NamedTuple):
+class WorkCosts(NamedTuple):
     """The seconds that each kind of work takes for one value.
 
     A real worker measures them. The defaults are for simulations and forecasts.

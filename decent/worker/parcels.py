@@ -34,7 +34,7 @@ LAST_LABEL = 0
 NEEDS_ALL = "a round-based method needs every worker"
 
 
-class Piece(NamedTuple):
+class ParcelChunk(NamedTuple):
     """One chunk of a parcel, which has `rest` bytes from the start of this chunk on."""
 
     label: int
@@ -54,7 +54,7 @@ class Piece(NamedTuple):
 class Outgoing(SlidingStream):
     """The chunks for one peer that it has not confirmed."""
 
-    pieces: dict[int, Piece] = field(default_factory=dict)
+    pieces: dict[int, ParcelChunk] = field(default_factory=dict)
     count: int = 0  # of all chunks so far
     stored: int = 0  # the cost of `pieces`
 
@@ -64,13 +64,13 @@ class Incoming:
     """The chunks from one peer that no exchange has returned yet."""
 
     count: int = 0  # of the chunks that have arrived without a gap
-    early: dict[int, Piece] = field(default_factory=dict)  # chunks after a gap
-    begun: list[Piece] = field(default_factory=list)
-    complete: deque[list[Piece]] = field(default_factory=deque)
+    early: dict[int, ParcelChunk] = field(default_factory=dict)  # chunks after a gap
+    begun: list[ParcelChunk] = field(default_factory=list)
+    complete: deque[list[ParcelChunk]] = field(default_factory=deque)
     stored: int = 0  # the cost of all of these
     unconfirmed: dict[int, float] = field(default_factory=dict)  # chunk → its `asked_s`
 
-    def add(self, chunk: int, piece: Piece) -> None:
+    def add(self, chunk: int, piece: ParcelChunk) -> None:
         """Store a new chunk, and put together the parcels that it completes."""
         self.early[chunk] = piece
         self.stored += piece.cost
@@ -173,7 +173,7 @@ class Parcels:
         message = packet.message
         if isinstance(message, m.Parcel):
             assert packet.payload is not None
-            self._on_chunk(message, Piece(message.label, message.rest, packet.payload))
+            self._on_chunk(message, ParcelChunk(message.label, message.rest, packet.payload))
         elif isinstance(message, m.Delivered):
             self._on_receipt(message)
 
@@ -188,7 +188,7 @@ class Parcels:
         values = np.frombuffer(content or b"\0", np.uint8)  # a payload cannot be empty
         for start in range(0, values.size, self._chunk_bytes):
             payload = values[start : start + self._chunk_bytes]
-            piece = Piece(self._label, len(content) - start, payload)
+            piece = ParcelChunk(self._label, len(content) - start, payload)
             stream.pieces[stream.count] = piece
             stream.queue.append(stream.count)
             stream.count += 1
@@ -218,7 +218,7 @@ class Parcels:
 
     # the receiver
 
-    def _on_chunk(self, message: m.Parcel, piece: Piece) -> None:
+    def _on_chunk(self, message: m.Parcel, piece: ParcelChunk) -> None:
         incoming = self._incoming.setdefault(message.src, Incoming())
         window = self._context.limits.window
         if message.chunk >= incoming.count + window or len(incoming.unconfirmed) >= window:

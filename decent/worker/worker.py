@@ -46,7 +46,7 @@ from decent.worker.methods import make_method
 from decent.worker.methods.base import WorkerParts
 from decent.worker.methods.mixing_meter import MixingMeter
 from decent.worker.pace import AdaptiveMomentum, RateMeter, check_system
-from decent.worker.pairs.exchanges import Exchanges
+from decent.worker.pairs.exchanges import PairExchanges
 from decent.worker.pairs.mixing import ChunkMixer
 from decent.worker.parcels import Parcels
 from decent.worker.peers.departure import LEFT, Departure
@@ -171,7 +171,7 @@ class Worker:
         self.means = self.method.means
         self.meetings = self.method.meetings
         self.reductions = self.method.reductions
-        if context.limits.keeps_ratio and isinstance(self.exchanges, Exchanges):
+        if context.limits.keeps_ratio and isinstance(self.exchanges, PairExchanges):
             self.wait = RatioWait(context, self.peers, self.run_progress, self.exchanges)
 
     def _add_membership(self, settings: RunSettings, graph: Graph) -> None:

@@ -25,7 +25,7 @@ import torch
 from numpy.typing import NDArray
 
 from decent.config import from_dict
-from decent.dynamics import Acid, Dynamics, Gossip, System
+from decent.dynamics import Acid, Dynamics, PlainGossip, System
 from decent.errors import TaskError
 from decent.learning.task import load
 from decent.observe import style
@@ -40,7 +40,7 @@ from experiments.tools.reproduce import Progress
 Figures = dict[str, Any]
 Floats = NDArray[np.float64]
 LABELS = {"gossip": "gossip", "a2cid2": "A²CiD²"}
-METHODS: dict[str, Dynamics] = {"gossip": Gossip(), "a2cid2": Acid()}
+METHODS: dict[str, Dynamics] = {"gossip": PlainGossip(), "a2cid2": Acid()}
 FIT_START, FIT_END = 2.0, 6.0  # the slope is fitted between these times, in units of 1/c
 POINTS = 60
 WORKERS = 16  # in training, on a ring

@@ -24,7 +24,7 @@ import numpy as np
 import plots
 from numpy.typing import NDArray
 
-from decent.dynamics import Acid, Dadao, Diloco, Dynamics, Gasloc, Gossip, Noloco
+from decent.dynamics import Acid, Dadao, Diloco, Dynamics, Gasloc, Noloco, PlainGossip
 from decent.observe import style
 from decent.schedule import Poisson, stream
 from decent.simulation import Cluster, Network, Pace
@@ -90,7 +90,7 @@ class Consensus(Problem):
     """Workers without gradients."""
 
     methods: ClassVar = {
-        "gossip": Method("gossip", Gossip()),
+        "gossip": Method("gossip", PlainGossip()),
         "nominal": Method("A²CiD², nominal rates", Acid()),
         "achieved": Method("A²CiD², achieved rates", Acid(), follow=True),
     }

@@ -29,7 +29,7 @@ sys.path[0] = str(HERE.parent)
 
 from stored_tables import Row, store_rows  # noqa: E402
 
-from decent.dynamics import Gossip  # noqa: E402
+from decent.dynamics import PlainGossip  # noqa: E402
 from decent.runtime.communicator.calibration import measure_costs, with_factors  # noqa: E402
 from decent.schedule import Continuous, Poisson, stream  # noqa: E402
 from decent.simulation.cluster import Cluster, Pace  # noqa: E402
@@ -38,7 +38,7 @@ from decent.testing import Limits, Network, StepClock, cluster  # noqa: E402
 from decent.topology import Link, family  # noqa: E402
 from decent.topology.capacity import CHUNK  # noqa: E402
 from decent.worker import codecs  # noqa: E402
-from decent.worker.costs import Costs  # noqa: E402
+from decent.worker.costs import WorkCosts  # noqa: E402
 
 LAYER = [(768, 768), (768,)] * 4 + [(3072, 768), (3072,), (768, 3072), (768,)] + [(768,)] * 4
 SHAPES = (30522, 768), (512, 768), (2, 768), (768,), (768,), *LAYER * 12
@@ -58,7 +58,7 @@ def pair_of(method: str, limits: Limits, step_s: float, **options: Any) -> Clust
         options["codec"] = codecs.get("sign")
     workers = cluster(
         pair,
-        Gossip(),
+        PlainGossip(),
         Poisson() if method == "gossip" else Continuous(),
         initial=np.zeros((1, VALUES), np.float32),
         network=Network(pair, Link(0.02), uplink_bps=options.pop("bps", None)),
@@ -89,7 +89,7 @@ def run_for(workers: Cluster, seconds: float) -> tuple[float, float, float]:
 
 def exchange_cost(bits: float) -> tuple[float, float]:
     """Return the processor time and the bytes of one end of gossip, on a link of so many `bits`."""
-    limits = Limits(CHUNK, bandwidth=bits * VALUES / 8 / 10, costs=Costs(*[1e-12] * 6))
+    limits = Limits(CHUNK, bandwidth=bits * VALUES / 8 / 10, costs=WorkCosts(*[1e-12] * 6))
     workers = pair_of("gossip", limits, 10.0, shapes=SHAPES)
     workers.run(22)
     rounds = [run_for(workers, 10) for _ in range(ROUNDS)]

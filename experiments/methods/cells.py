@@ -16,7 +16,7 @@ from trainings import small_problem
 from decent.learning.scaled_rates import lr_scaling_power
 from decent.model.vector import Layout
 from decent.schedule import stream
-from decent.user_scripts.step_size import GradientNorm, StepSize
+from decent.user_scripts.step_size import BatchRateFactor, GradientNorm
 from decent.worker import Worker
 
 STRAY = 0.2
@@ -109,7 +109,7 @@ class PartLearner(Learner):
         self._me = me
         self._norm = GradientNorm([self.optimizer])
         is_adam = lr_scaling_power(self.optimizer) == 1
-        self._step_size = StepSize([self.optimizer]) if is_adam else None
+        self._step_size = BatchRateFactor([self.optimizer]) if is_adam else None
 
     def _next_rows(self) -> np.ndarray[Any, Any]:
         if self._cell.is_skewed:

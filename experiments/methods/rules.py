@@ -25,7 +25,7 @@ import virtual_workers
 from trainings import Cell, loss_together
 
 from decent.learning import scaled_rates
-from decent.user_scripts.step_size import StepSize
+from decent.user_scripts.step_size import BatchRateFactor
 from decent.worker.continuous import drift, replica, shares, step_size
 from experiments.tools.reproduce.provenance import describe_commit
 
@@ -60,7 +60,7 @@ CHANGES: dict[str, tuple[Change, list[str]]] = {
     "no warm-up": (patch.object(step_size, "WARM_SHARE", 1e-9), ["text, two layers"]),
     "no fading at the end": (patch.object(scaled_rates, "FADING", 1e9), ["images, constant rate"]),
     "no factor for Adam on parts": (
-        patch.object(StepSize, "on_step"),
+        patch.object(BatchRateFactor, "on_step"),
         ["text, divided", "text, two layers, divided"],
     ),
     "no holding of the own part": (

@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 import psutil
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.schedule import Continuous
 from decent.testing import Limits, Network, Pace, cluster
 from decent.topology import Link, family
@@ -52,7 +52,9 @@ def measure(workers: int) -> None:
     options = {"initial": initial, "network": network, "limits": limits, "clock": StepClock}
     before_bytes = psutil.Process().memory_info().rss
     paces = [Pace(1.0, 0.03)] * workers
-    run = cluster(graph, Gossip(), Continuous(), steps=100, learner=step, paces=paces, **options)
+    run = cluster(
+        graph, PlainGossip(), Continuous(), steps=100, learner=step, paces=paces, **options
+    )
     run.run(WARM_S)
     network.payloads = 0
     network.fields = 0

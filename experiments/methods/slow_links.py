@@ -29,7 +29,7 @@ from methods.cells import Cell, Result, together  # noqa: E402
 from methods.experiment import GOSSIP, Choice, Trainings, mean_of  # noqa: E402
 from stored_tables import Row, store_rows  # noqa: E402
 
-from decent.worker.costs import Costs  # noqa: E402
+from decent.worker.costs import WorkCosts  # noqa: E402
 from experiments.tools.reproduce.provenance import (  # noqa: E402
     KeptResults,
     digest_code,
@@ -46,11 +46,11 @@ SEARCHES: Searches = {
     "SparseLoCo": {"outer": (0.125, 0.18, 0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0), "rate": RATES},
     "PowerSGD": {"rank": (1, 2, 4), "rate": RATES},
 }
-CORE = Costs(3.8e-9, 72e-9, 1.9e-9, 1e-9, 3.5e-9, 35e-9)
+CORE = WorkCosts(3.8e-9, 72e-9, 1.9e-9, 1e-9, 3.5e-9, 35e-9)
 """as `bert_shapes.py bert` has printed them, rounded"""
 BERT_VALUE_S, CELL_VALUE_S = 0.093 / 109e6, 1 / 7.09e6
 """the time of a step for each parameter"""
-AT_BERTS_PACE = Costs(*(each * CELL_VALUE_S / BERT_VALUE_S for each in CORE))
+AT_BERTS_PACE = WorkCosts(*(each * CELL_VALUE_S / BERT_VALUE_S for each in CORE))
 RING = [GOSSIP, "topology.name=ring"]
 OWN: dict[str, tuple[list[str], dict[str, Any]]] = {
     "gossip": ([GOSSIP], {}),
@@ -60,7 +60,7 @@ OWN: dict[str, tuple[list[str], dict[str, Any]]] = {
     "gossip on a ring, with A²CiD²": ([*RING, "dynamics=a2cid2"], {}),
     "gossip on a ring, with a core four times as fast": (
         RING,
-        {"costs": Costs(*(each / 4 for each in AT_BERTS_PACE))},
+        {"costs": WorkCosts(*(each / 4 for each in AT_BERTS_PACE))},
     ),
 }
 """the settings of decent's contenders, and their changes to the workers' limits"""

@@ -15,7 +15,7 @@ from decent import config as configs
 from decent.dev.chaos.churn import launch_with_churn
 from decent.dev.chaos.faults import FaultSettings
 from decent.dev.chaos.run import paced_config
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.files.run_folder import RunFolder
 from decent.inputs.churn import Change, Churn
 from decent.schedule import stream
@@ -76,7 +76,7 @@ def soak(minutes: float, out: Path) -> dict[str, Any]:
     )
     samples = defaultdict[int, dict[int, tuple[float, int]]](dict)  # by quarter, and then by step
 
-    def measure(statuses: list[Status]) -> None:
+    def measure(statuses: list[WorkerStatus]) -> None:
         step = statuses[0]["step"]
         quarter = samples[4 * step // config.steps]
         if statuses[0]["state"] == "training" and step % 5 == 1 and step not in quarter:

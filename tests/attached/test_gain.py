@@ -19,8 +19,8 @@ from decent.user_scripts.agreement import StepAgreement
 from decent.user_scripts.loaders import LoaderTracker
 from decent.user_scripts.samplers import width_of
 from decent.worker.parts.chooser import PartChooser, TimedStep
-from decent.worker.parts.positions import PeerProgress
-from decent.worker.parts.slices import WHOLE, Grid
+from decent.worker.parts.positions import PeerPosition
+from decent.worker.parts.slices import WHOLE, PartSizes
 from decent.worker.wire.messages import Offer, Part, StepFacts
 
 STEPS = 200
@@ -51,7 +51,7 @@ def reported_to_true(
         return slowdowns[step] * (fixed + part.max() * len(part) / (30 * BATCH))
 
     chooser = PartChooser(0, 0, 0, 0.0, Offer())
-    chooser.divide(Grid.of_samples(BATCH, 1, workers), 0.0, among=workers)
+    chooser.divide(PartSizes.of_samples(BATCH, 1, workers), 0.0, among=workers)
     agreement = StepAgreement(0)
     now_s = 0.0
     alone_s = test_s
@@ -70,7 +70,7 @@ def reported_to_true(
         facts = StepFacts(step, 0, 1.0, (0, 0, 0), part.max())
         agreement.record(facts)
         peers = {
-            worker: PeerProgress(step, Part(1 / workers, facts=facts._replace(width=each.max())))
+            worker: PeerPosition(step, Part(1 / workers, facts=facts._replace(width=each.max())))
             for worker, each in enumerate(np.split(batch, workers)[1:], start=1)
         }
         agreement.compare(peers, is_whole=False, ahead=1)

@@ -11,7 +11,7 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 from decent.user_scripts import step_size
-from decent.user_scripts.step_size import GradientNorm, StepSize, note_overflow
+from decent.user_scripts.step_size import BatchRateFactor, GradientNorm, note_overflow
 
 SHARE = 1 / 8
 STEPS = 24
@@ -30,7 +30,7 @@ def factors(
     weights = [torch.nn.Parameter(torch.zeros(2048)) for _ in range(optimizers)]
     adams = [torch.optim.AdamW([each], fused=fused) for each in weights]
     scaler = torch.amp.GradScaler("cpu")
-    size, norm = StepSize(adams), GradientNorm(adams)
+    size, norm = BatchRateFactor(adams), GradientNorm(adams)
 
     def observe(optimizer: Any, *_: Any, is_skipped: bool = False) -> None:
         note_overflow(optimizer, is_skipped)

@@ -15,7 +15,7 @@ from real.test_hosts import run_of, start_host
 from decent.launcher.rendezvous import RendezvousAddress
 from decent.user_scripts import overlap
 from decent.worker.parts.chooser import PartChooser, TimedStep
-from decent.worker.parts.slices import Grid
+from decent.worker.parts.slices import PartSizes
 from decent.worker.wire.messages import Offer
 
 STEPS = 600
@@ -79,7 +79,7 @@ def test_a_part_takes_as_long_as_without_decent_and_the_gain_is_true(
         card: Any = Card(*loop)
         steps = overlap_on(card, workers, monkeypatch)
         chooser = PartChooser(0, 0, 0, 0.0, Offer())
-        chooser.divide(Grid.of_samples(64, 1, workers), 0.0, among=workers)
+        chooser.divide(PartSizes.of_samples(64, 1, workers), 0.0, among=workers)
         for step in range(STEPS):
             began_s = card.now_s
             share = chooser.slice_at(step).share
@@ -149,7 +149,7 @@ def test_a_device_without_streams_has_no_overlap_to_lose(monkeypatch: pytest.Mon
 
 def test_a_worker_keeps_its_pace_until_it_has_timed_overlapping_steps() -> None:
     chooser = PartChooser(0, 0, 0, 0.0, Offer())
-    chooser.divide(Grid.of_samples(64, 1, 2), 0.0, among=2)
+    chooser.divide(PartSizes.of_samples(64, 1, 2), 0.0, among=2)
     for _ in range(5):
         chooser.on_step(TimedStep(0.5, 0.2), 0.0)
     chooser.expect_overlap()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from decent.user_scripts.step_size import StepSize
+from decent.user_scripts.step_size import BatchRateFactor
 
 
 @pytest.mark.parametrize("share", [1, 0.5, 0.2])
@@ -18,7 +18,7 @@ def test_adam_moves_as_far_on_a_part_as_on_the_whole(
     torch.manual_seed(0)
     whole, part = (torch.nn.Parameter(torch.zeros(500)) for _ in range(2))
     optimizer = torch.optim.Adam([part, whole])
-    step_size = StepSize([torch.optim.Adam([part])])
+    step_size = BatchRateFactor([torch.optim.Adam([part])])
     for step in range(160):
         true = (-1) ** step if oscillates else 1
         whole.grad = true + noise * torch.randn(500)

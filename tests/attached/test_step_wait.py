@@ -21,8 +21,8 @@ import time, torch
 
 # Neither the parts nor the awaited peers are to depend on the load of this machine.
 from decent.worker.parts.times import StepTimes
-from decent.worker.wire.messages import Pace
-StepTimes.pace = lambda self: Pace(0, 10**6)
+from decent.worker.wire.messages import StepCost
+StepTimes.pace = lambda self: StepCost(0, 10**6)
 torch.manual_seed(0)
 model = torch.nn.Linear(256, 1, bias=False)
 optimizer = torch.optim.SGD(model.parameters(), 0.001)

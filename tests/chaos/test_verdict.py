@@ -15,7 +15,7 @@ import pytest
 from decent.dev.chaos.faults import PlannedFault
 from decent.dev.chaos.render import describe_verdict
 from decent.dev.chaos.verdict import LossLimit, judge_run
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.schedule import Poisson
 from decent.testing import cluster, kill
 from decent.topology import family
@@ -38,7 +38,7 @@ def run(folder: Path, *killed: int) -> dict[str, Any]:
     """Make a run in virtual time, write its ledgers to `folder`, and return its outcome."""
     ledgers: dict[int, list[Entry]] = {}
     c = cluster(
-        family("complete", N), Gossip(), Poisson(), steps=20, ledgers=ledgers, learner=no_step,
+        family("complete", N), PlainGossip(), Poisson(), steps=20, ledgers=ledgers, learner=no_step,
         faults=[kill(worker, 8.0) for worker in killed],
     )  # fmt: skip
     c.run(200.0)

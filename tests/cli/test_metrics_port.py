@@ -13,7 +13,7 @@ from observe.outcomes import statuses
 
 from cli.conftest import decent
 from decent.errors import ConfigError
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.observe.metrics import fetch_statuses, serve_metrics
 
 
@@ -51,7 +51,7 @@ def test_what_an_alert_needs(port: int) -> None:
     assert found['decent_contribution_ratio{worker="0"}'] == 0.75
 
 
-def scrape(port: int, shown: list[Status]) -> dict[str, float]:
+def scrape(port: int, shown: list[WorkerStatus]) -> dict[str, float]:
     """Return the value of each metric with its labels."""
     with serve_metrics(str(port)) as expose:
         expose(shown)

@@ -6,7 +6,7 @@ import numpy as np
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from decent.dynamics import Acid, Array, Dadao, Dynamics, Gossip, System
+from decent.dynamics import Acid, Array, Dadao, Dynamics, PlainGossip, System
 
 
 def numbers(bound: float) -> st.SearchStrategy[float]:
@@ -30,7 +30,7 @@ def chis(product: tuple[float, float] = (1e-3, 1e3)) -> st.SearchStrategy[tuple[
 def methods() -> st.SearchStrategy[Dynamics]:
     """Every method of decent, with any constants."""
     step = st.floats(1e-4, 10)
-    return st.one_of(st.builds(Gossip, step), st.builds(Acid, step), dadaos())
+    return st.one_of(st.builds(PlainGossip, step), st.builds(Acid, step), dadaos())
 
 
 def dadaos() -> st.SearchStrategy[Dadao]:

@@ -13,13 +13,23 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 from numpy.testing import assert_allclose, assert_array_equal
 
-from decent.dynamics import Acid, Array, Dadao, Dynamics, Gossip, System, exchange, get, system_on
+from decent.dynamics import (
+    Acid,
+    Array,
+    Dadao,
+    Dynamics,
+    PlainGossip,
+    System,
+    exchange,
+    get,
+    system_on,
+)
 from decent.errors import DynamicsError
 from decent.topology import family
 
 from .strategies import chis, dadaos, methods, numbers, states
 
-GOSSIP = Gossip()
+GOSSIP = PlainGossip()
 
 
 @given(methods(), arrays(np.float32, 4, elements=st.floats(-9, 9, width=32)))
@@ -176,12 +186,12 @@ def test_refuses_impossible_chi(method: Dynamics, chi: tuple[float, float]) -> N
 
 
 def test_get_finds_methods_by_name() -> None:
-    assert get("gossip") == Gossip()
+    assert get("gossip") == PlainGossip()
     assert get("a2cid2", step=0.5) == Acid(step=0.5)
     assert get("dadao", mu=1.0, L=4.0) == Dadao(1.0, 4.0)
     assert get("decent.dynamics.acid:Acid", step=2) == Acid(2)
     assert get(f"{__name__}:GOSSIP") is GOSSIP
-    assert [method.name for method in (Gossip(), Acid(), Dadao(1, 1))] == [
+    assert [method.name for method in (PlainGossip(), Acid(), Dadao(1, 1))] == [
         "gossip",
         "a2cid2",
         "dadao",
@@ -230,7 +240,7 @@ def test_gossip_needs_no_spectrum() -> None:
         def __getattr__(self, name: str) -> float:
             raise AssertionError(name)
 
-    assert system_on(Gossip(), Expensive()).mix == [0.5]  # type: ignore[arg-type]
+    assert system_on(PlainGossip(), Expensive()).mix == [0.5]  # type: ignore[arg-type]
 
 
 class Own:

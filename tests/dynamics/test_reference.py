@@ -16,7 +16,7 @@ import pytest
 from numpy.testing import assert_allclose
 from scipy.linalg import expm
 
-from decent.dynamics import Acid, Array, Dadao, Gossip, System, exchange
+from decent.dynamics import Acid, Array, Dadao, PlainGossip, System, exchange
 
 # time: mean over workers of E(x_i − x*)², and E x_0, for `test_dadao_has_the_exact_moments`
 MOMENTS = {
@@ -134,7 +134,7 @@ def test_consensus_has_the_exact_decay(
     modes, vectors = np.linalg.eigh(laplacian)
     resistance = np.einsum("en,nm,em->e", ends, np.linalg.pinv(laplacian), ends)
     chi = 1 / modes[1], resistance.max() / 2
-    for method, expected in ((Gossip(), plain), (Acid(), momentum)):
+    for method, expected in ((PlainGossip(), plain), (Acid(), momentum)):
         system = method.system(*chi)
         apart = np.kron(vectors[:, 1:], np.eye(len(system.slots)))
         flow = np.kron(np.eye(workers - 1), system.flow)

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from cli.conftest import decent
 
-from decent.dynamics import Gossip, Scaffnew
+from decent.dynamics import PlainGossip, Scaffnew
 from decent.schedule import Everyone
 from decent.testing import Limits, cluster
 from decent.topology import family
@@ -37,7 +37,7 @@ def far(dynamics: Any) -> float:
 
 
 def test_it_reaches_the_common_optimum_and_local_steps_do_not() -> None:
-    assert far(Gossip()) > 0.3
+    assert far(PlainGossip()) > 0.3
     assert far(Scaffnew(RATE, EVERY)) < 1e-3
 
 

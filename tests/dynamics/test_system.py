@@ -16,7 +16,7 @@ from decent.dynamics import (
     Array,
     Dadao,
     Dynamics,
-    Gossip,
+    PlainGossip,
     System,
     conserved_projection,
     exchange,
@@ -157,7 +157,7 @@ def test_constants_are_read_only_copies() -> None:
 @pytest.mark.parametrize(
     ("method", "rows"),
     [
-        (Gossip(), [[1]]),
+        (PlainGossip(), [[1]]),
         (Acid(), [[0.5, 0.5]]),
         (Dadao(1.0, 1e4), [[0, 0, 0, 0, 1 / 3, 2 / 3]]),
     ],

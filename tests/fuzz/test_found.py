@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.schedule import Never
 from decent.topology import family
 from decent.worker import Driver, Limits, Packet, RunSettings, UniformClock, Worker
@@ -22,7 +22,7 @@ def worker(dtype: str = "f8", met: bool = True) -> tuple[Worker, list[dict[str, 
     """Worker 1 of a ring of five, with five chunks; its neighbours 0 and 2 have greeted it."""
     trace: list[dict[str, Any]] = []
     made = Worker(
-        1, RING, Gossip(), Never(), np.zeros((1, 20), dtype), RunSettings(limits=LIMITS),
+        1, RING, PlainGossip(), Never(), np.zeros((1, 20), dtype), RunSettings(limits=LIMITS),
         Driver(clock=UniformClock(), record=trace.append),
     )  # fmt: skip
     made.start(0.0)

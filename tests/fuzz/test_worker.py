@@ -15,7 +15,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from decent.dynamics import Acid, Gossip
+from decent.dynamics import Acid, PlainGossip
 from decent.errors import DeclaredDead, ModelError, PeerRefused, RuntimeFault
 from decent.observe.audit.balance import audit
 from decent.schedule import Continuous, Poisson, stream
@@ -62,7 +62,7 @@ def dither(worker: Worker) -> None:
 
 def run(topology: Any, **options: Any) -> Cluster:
     return cluster(
-        topology, options.pop("dynamics", Gossip()), Poisson(), VALUES, limits=LIMITS, seed=1,
+        topology, options.pop("dynamics", PlainGossip()), Poisson(), VALUES, limits=LIMITS, seed=1,
         network=Network(topology, Link(0.02), 1), **options,
     )  # fmt: skip
 
@@ -166,7 +166,7 @@ def lies(c: Cluster, count: int, until_s: float, tally: Tally, tame: bool, kinds
 
 @pytest.mark.long(unless=["codec0-dynamics0"])
 @pytest.mark.parametrize(
-    ("codec", "dynamics"), list(zip(CODECS, cycle([Gossip(), Acid()]), strict=False))
+    ("codec", "dynamics"), list(zip(CODECS, cycle([PlainGossip(), Acid()]), strict=False))
 )
 def test_honest_workers_continue_next_to_a_liar_and_keep_their_sum(
     codec: Any, dynamics: Any
@@ -213,7 +213,7 @@ def test_a_liar_causes_no_error_in_continuous_means(dense_from: int) -> None:
     tally = Tally("lies about continuous means")
     limits = replace(LIMITS, weighs_by_speed=True, dense_from=dense_from, least_pieces=1)
     c = cluster(
-        COMPLETE, Gossip(), Continuous(), initial=np.zeros((5, VALUES), "f4"), limits=limits,
+        COMPLETE, PlainGossip(), Continuous(), initial=np.zeros((5, VALUES), "f4"), limits=limits,
         network=Network(COMPLETE, Link(0.02), 1), trace=Forgetful(), learner=dither, steps=15,
         shares_progress=True,
     )  # fmt: skip
@@ -232,7 +232,7 @@ def test_a_liar_causes_no_error_in_gossip(dense_from: int) -> None:
     """It can spoil its neighbours' models, and then they stop as if they had diverged."""
     tally = Tally("lies about gossip in one bit")
     c = cluster(
-        COMPLETE, Gossip(), Poisson(), initial=np.zeros((5, VALUES), "f4"), learner=dither,
+        COMPLETE, PlainGossip(), Poisson(), initial=np.zeros((5, VALUES), "f4"), learner=dither,
         limits=replace(LIMITS, chunk=VALUES, dense_from=dense_from), codec=codecs.get("sign"),
         network=Network(COMPLETE, Link(0.02), 1), trace=Forgetful(), steps=15,
     )  # fmt: skip
@@ -247,7 +247,7 @@ def test_a_liar_causes_no_error_in_gossip(dense_from: int) -> None:
 
 def test_a_damaged_chunk_of_a_gossip_merge_is_never_accepted() -> None:
     c = cluster(
-        COMPLETE, Gossip(), Poisson(), initial=np.ones((5, 600), "f4"), learner=dither,
+        COMPLETE, PlainGossip(), Poisson(), initial=np.ones((5, 600), "f4"), learner=dither,
         limits=replace(LIMITS, chunk=600), codec=codecs.get("sign"), steps=3, merge=False,
     ).run(10)  # fmt: skip
     encoding, span = c.workers[0].meetings.encoding(), slice(0, 600)
@@ -271,7 +271,7 @@ def test_memory_does_not_grow(stage: str, schedule: Any) -> None:
     """All packets that this worker gets are hostile."""
     random, tally = Random(mutations.seed()), Tally(f"lies whose memory was watched, {stage}")
     worker = Worker(
-        1, COMPLETE, Gossip(), schedule, np.zeros((1, VALUES), "f4"),
+        1, COMPLETE, PlainGossip(), schedule, np.zeros((1, VALUES), "f4"),
         RunSettings(limits=LIMITS, codec=codecs.get("topk", share=0.3)),
         Driver(clock=UniformClock()),
     )  # fmt: skip

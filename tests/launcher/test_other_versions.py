@@ -29,7 +29,7 @@ from decent.launcher.friends.invitation import InvitationCode
 from decent.launcher.servers import MachineMessage, RendezvousConnections
 from decent.transport.keyring import Keyring
 from decent.transport.local_network import LocalNetwork
-from decent.transport.rendezvous_server import RendezvousServer, Request, Response
+from decent.transport.rendezvous_server import RendezvousRequest, RendezvousServer, Response
 from decent.transport.sealing import seal, unseal
 from decent.transport.versions import OWN, Version
 
@@ -185,7 +185,7 @@ def test_another_version_finds_the_terms_that_it_checks(server: RendezvousServer
 
 
 def test_a_server_of_another_version_accepts_our_proof() -> None:
-    request = Request("run", (1,), "pc", version=OWN).signed(TOKEN)
+    request = RendezvousRequest("run", (1,), "pc", version=OWN).signed(TOKEN)
     as_it_signs = msgspec.msgpack.encode(["run", [1], "pc", "", "", 0, "", ""])
     assert request.proof == hmac.new(TOKEN.encode(), as_it_signs, hashlib.sha256).hexdigest()
 

@@ -19,7 +19,7 @@ import decent
 from decent.errors import ConfigError, InputError
 from decent.execution import make_plan
 from decent.files import journal
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
 from decent.inputs.script import Script
@@ -100,7 +100,7 @@ def test_a_killed_worker_ends_the_run_at_once(tmp_path: Path) -> None:
     kill = KillAt(2, step=5)
     killed_s = []
 
-    def act(statuses: list[Status]) -> None:
+    def act(statuses: list[WorkerStatus]) -> None:
         kill(statuses)
         if kill.done:
             killed_s.append(time.perf_counter())
@@ -119,7 +119,7 @@ def test_a_killed_worker_ends_the_run_at_once(tmp_path: Path) -> None:
 def test_only_ctrl_c_ends_a_run_early_and_it_cannot_resume(tmp_path: Path) -> None:
     out = tmp_path / "run"
 
-    def act(statuses: list[Status]) -> None:
+    def act(statuses: list[WorkerStatus]) -> None:
         if statuses[0]["step"] >= 5 and RunFolder(out).status.exists() and not asked:
             asked.append(True)
             for words in (["finish"], ["leave", "--place", "1"]):

@@ -14,7 +14,7 @@ from decent.files.machines import MembershipRecord, ParticipationSpan
 from decent.launcher import short_status
 from decent.launcher.machine.roster import MISSED
 from decent.launcher.servers import HURRY_S
-from decent.transport.rendezvous_server import Request, Response
+from decent.transport.rendezvous_server import RendezvousRequest, Response
 from decent.transport.sealing import seal_short, unseal_short
 from decent.transport.versions import Version
 
@@ -125,7 +125,7 @@ def lose_the_answers_to_a_whole_status(network: Network) -> None:
     host = network.hosts[1]
     send = host.servers._send_request
 
-    def lose(link: Any, request: Request) -> Response | None:
+    def lose(link: Any, request: RendezvousRequest) -> Response | None:
         response = send(link, request)
         return None if request.text else response
 
@@ -158,7 +158,9 @@ def test_a_machine_of_another_version_gets_whole_statuses() -> None:
     with training(2) as network:
 
         def ask(since: int) -> Response:
-            request = Request("run", (), "", RUN, since=since, version=Version("0.5.0", 14))
+            request = RendezvousRequest(
+                "run", (), "", RUN, since=since, version=Version("0.5.0", 14)
+            )
             answer = network.hosts[0].server.reply(msgspec.msgpack.encode(request.signed(TOKEN)))
             return msgspec.msgpack.decode(answer, type=Response)
 

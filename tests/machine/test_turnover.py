@@ -10,7 +10,7 @@ from decent.launcher.machine.roster import FORGET_S, MOST_ABSENT, Roster
 from decent.launcher.servers import SYNC_S
 from decent.runtime.shared.endpoints import Endpoints
 from decent.transport import rendezvous_server
-from decent.transport.rendezvous_server import AWAY_S, MOST_AWAY, Request
+from decent.transport.rendezvous_server import AWAY_S, MOST_AWAY, RendezvousRequest
 
 from .test_traffic import assert_all_are_up_to_date
 from .traffic import RUN, training
@@ -91,9 +91,11 @@ def test_nobody_seems_silent_when_most_machines_leave() -> None:
 def test_a_server_keeps_results_and_the_latest_machines() -> None:
     with training(1) as network:
         run = rendezvous_server._Run(RUN)
-        run.answer(Request("run", (0,), "first", RUN, "result", leaving="ended"))
+        run.answer(RendezvousRequest("run", (0,), "first", RUN, "result", leaving="ended"))
         for number in range(50):
-            run.answer(Request("run", (1,), f"{number}", RUN, f"{number}", leaving="free"))
+            run.answer(
+                RendezvousRequest("run", (1,), f"{number}", RUN, f"{number}", leaving="free")
+            )
         network.now_s += AWAY_S + 1
-        texts = run.answer(Request("run", (), "newcomer", RUN)).texts
+        texts = run.answer(RendezvousRequest("run", (), "newcomer", RUN)).texts
     assert texts == ["result", *map(str, range(50 - MOST_AWAY, 50))]

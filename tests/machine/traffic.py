@@ -34,7 +34,7 @@ from decent.launcher.agreement import LaunchSettings
 from decent.launcher.machine.own import MOST_VISITS, OwnMachine
 from decent.launcher.machine.roster import MOST_LOSSES, Roster
 from decent.transport import rendezvous_server, versions
-from decent.transport.rendezvous_server import RendezvousServer, Request, Response
+from decent.transport.rendezvous_server import RendezvousRequest, RendezvousServer, Response
 from decent.transport.tcp import SEGMENT_BYTES
 
 HEADER_BYTES = 66
@@ -146,7 +146,7 @@ class Host:
     def _close_client(self) -> None:
         self.clients -= 1
 
-    def _ask(self, name: str, request: Request) -> Response | None:
+    def _ask(self, name: str, request: RendezvousRequest) -> Response | None:
         other = self.network.find(name)
         if other is None:
             return None

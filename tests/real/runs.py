@@ -23,7 +23,7 @@ from cli.conftest import decent as command_line
 from launcher.jobs import alive, below
 
 import decent
-from decent.files.records import Status, Summary
+from decent.files.records import Summary, WorkerStatus
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
 from decent.model.model_file import load_state
@@ -161,7 +161,7 @@ class Project:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.run = Run(folder / "run")
-        self.statuses: list[Status] = []
+        self.statuses: list[WorkerStatus] = []
         """the latest ones of a run from this process"""
         self._commands: list[Command] = []
         self._pids: set[int] = set()
@@ -192,7 +192,7 @@ class Project:
     def carry_out(
         self,
         *arguments: Any,
-        act: Callable[[list[Status]], None] = lambda statuses: None,
+        act: Callable[[list[WorkerStatus]], None] = lambda statuses: None,
         may_die: Collection[int] = (),
         **options: Any,
     ) -> Run:
@@ -202,7 +202,7 @@ class Project:
         """
         end_s = time.perf_counter() + PATIENCE_S
 
-        def on_status(statuses: list[Status]) -> None:
+        def on_status(statuses: list[WorkerStatus]) -> None:
             self.statuses = statuses
             for status in statuses:
                 self._pids |= {status[key] for key in ("pid", "communicator") if key in status}

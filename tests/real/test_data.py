@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from real.runs import Project, Run
 
 pytestmark = pytest.mark.real
@@ -74,7 +74,7 @@ STOP = """
 
 
 def test_a_resumed_run_reads_no_sample_again(project: Project) -> None:
-    def interrupt(statuses: list[Status]) -> None:
+    def interrupt(statuses: list[WorkerStatus]) -> None:
         if project.marked("waits-0", "waits-1") and not project.marked("interrupted"):
             project.mark("interrupted")
             signal.raise_signal(signal.SIGTERM)
@@ -109,7 +109,7 @@ say(ended=True)
 
 
 def test_a_slow_worker_skips_steps_until_the_user_finishes_the_run(project: Project) -> None:
-    def finish(statuses: list[Status]) -> None:
+    def finish(statuses: list[WorkerStatus]) -> None:
         if project.marked("skipped") and not project.marked("asked"):
             project.mark("asked")
             project.run.files.worker(0).finish.touch()  # what `decent finish` does

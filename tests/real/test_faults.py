@@ -7,7 +7,7 @@ import signal
 import pytest
 from launcher.jobs import below
 
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.launcher.supervisor import FILES_MISSING
 from real.learner import START, STRIDE
 from real.runs import Project, send
@@ -34,7 +34,7 @@ with own.gossip:
 def test_workers_are_killed_in_training_and_in_the_merge(project: Project) -> None:
     """One of them is worker 0, which would write the merged model."""
 
-    def kill_in_the_merge(statuses: list[Status]) -> None:
+    def kill_in_the_merge(statuses: list[WorkerStatus]) -> None:
         if statuses[3]["state"] == "merging":
             send(signal.SIGKILL, [statuses[3]["pid"]])
         for status in statuses:
@@ -136,7 +136,7 @@ own.gossip.merge()
 def test_scripts_that_end_badly_are_named(project: Project) -> None:
     """Worker 1 ends before it has connected. Worker 4 loses its communicator."""
 
-    def kill_communicator(statuses: list[Status]) -> None:
+    def kill_communicator(statuses: list[WorkerStatus]) -> None:
         if statuses[3]["state"] == "done" and not project.marked("killed"):
             project.mark("killed")
             send(signal.SIGKILL, [statuses[4]["communicator"]])
@@ -174,7 +174,7 @@ with own.gossip:
 
 
 def test_a_nan_ends_only_its_worker_each_time_that_it_is_restarted(project: Project) -> None:
-    def mark_death(statuses: list[Status]) -> None:
+    def mark_death(statuses: list[WorkerStatus]) -> None:
         if statuses[0]["state"] == "dead":
             project.mark("dead")
 
@@ -243,7 +243,7 @@ def test_a_worker_that_sleeps_through_the_merge_does_not_replace_its_result(
     asleep: set[int] = set()
     results: list[bytes] = []
 
-    def sleep_and_wake(statuses: list[Status]) -> None:
+    def sleep_and_wake(statuses: list[WorkerStatus]) -> None:
         if project.marked("tired") and not asleep:
             asleep.update({statuses[0]["pid"], *below(statuses[0]["pid"])})
             send(signal.SIGSTOP, asleep)

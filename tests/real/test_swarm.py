@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from cli.conftest import decent
 
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.launcher.rendezvous import RendezvousAddress
 from real.runs import Project, Run, wait_until
 
@@ -85,7 +85,7 @@ def all_hear(workers: Iterable[int], count: int) -> list[str]:
 
 def test_a_run_resumes_with_more_workers_and_then_with_fewer(project: Project) -> None:
     def interrupt_at(marks: list[str]) -> object:
-        def act(statuses: list[Status]) -> None:
+        def act(statuses: list[WorkerStatus]) -> None:
             if marks and project.marked(*marks):
                 marks.clear()
                 raise KeyboardInterrupt

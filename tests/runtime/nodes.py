@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from decent.dynamics import Dynamics, Gossip
+from decent.dynamics import Dynamics, PlainGossip
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
 from decent.runtime.shared import answers, commands
@@ -52,7 +52,7 @@ class Node:
         **more: Any,
     ) -> None:
         self.me, self.folder, self.steps, self.round = me, folder, 0, 0
-        dynamics = dynamics or Gossip()
+        dynamics = dynamics or PlainGossip()
         initial = dynamics.initial(vector)
         self.origin_s = time.perf_counter()
         shared = {each.name for each in fields(RunSettings)} & more.keys()
@@ -103,7 +103,7 @@ class Node:
 
     def close(self) -> dict[str, Any]:
         """End the communicator, and return its statistics."""
-        self.say(commands.Close())
+        self.say(commands.CloseCommunicator())
         stats = self.hear(answers.FinalStats).stats
         self.process.wait(PATIENCE_S)
         return stats
@@ -139,7 +139,7 @@ def until(condition: Callable[[], Any], what: str, patience_s: float = PATIENCE_
 
 def ready(nodes: Sequence[Node]) -> None:
     for node in nodes:
-        node.hear(answers.Ready)
+        node.hear(answers.CommunicatorReady)
 
 
 def train(nodes: Sequence[Node], steps: int, step_s: float) -> None:
@@ -155,6 +155,6 @@ def settle(nodes: Sequence[Node], round: int = 1) -> None:
     for node in nodes:
         node.ask_merge(np.ones(1, node.x.dtype), round=round)
     for node in nodes:
-        said = node.hear(answers.Mean)
+        said = node.hear(answers.MeanTaken)
         assert said.round == round
         assert said.among == [each.me for each in nodes]

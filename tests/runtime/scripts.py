@@ -103,15 +103,15 @@ class Peer:
         return self.wait_for(kind)
 
     def wait_for(self, kind: type[Any], patience_s: float = 0.0) -> Any:
-        if kind is not answers.Mean:
-            return answers.Ready(0, 0) if kind is answers.Ready else kind()
+        if kind is not answers.MeanTaken:
+            return answers.CommunicatorReady(0, 0) if kind is answers.CommunicatorReady else kind()
         if self._asked.vector is None:
             x = self.board.state[0]
             expected = self._start + self._brought + self.board.step_sums[0]
             self.off = float(np.abs(self._sums(x) - expected).max())
             x[:] = (x + self.vector) / 2
             self.merged = x.copy()
-        return answers.Mean(self._asked.round, [0, 1], self._asked.weight, self._asked.vector)
+        return answers.MeanTaken(self._asked.round, [0, 1], self._asked.weight, self._asked.vector)
 
     def check(self) -> None: ...
     def close(self) -> dict[str, Any]:

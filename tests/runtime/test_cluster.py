@@ -16,7 +16,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from decent.dynamics import Acid, Dynamics, Gossip
+from decent.dynamics import Acid, Dynamics, PlainGossip
 from decent.runtime.shared import answers
 from decent.runtime.shared.communicator_process import as_error
 from decent.runtime.shared.locks import TrainingLock
@@ -66,7 +66,7 @@ def conserved(nodes: Sequence[Node]) -> np.ndarray[Any, Any]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("dynamics", "dtype"), [(Acid(), "float32"), (Gossip(), "float64")])
+@pytest.mark.parametrize(("dynamics", "dtype"), [(Acid(), "float32"), (PlainGossip(), "float64")])
 def test_the_mean_is_conserved_to_rounding(
     start: Start, dynamics: Dynamics, dtype: str, record_property: Callable[[str, object], None]
 ) -> None:
@@ -112,7 +112,7 @@ def test_the_merge_is_the_weighted_mean_at_everyone(start: Start) -> None:
     for node, weight in zip(nodes, weights, strict=True):
         node.ask_merge(weight=weight)
     for node in nodes:
-        said = node.hear(answers.Mean)
+        said = node.hear(answers.MeanTaken)
         assert (said.round, said.among, said.vector) == (0, [0, 1, 2, 3, 4], None)
     expected = np.average(vectors.astype(np.float64), axis=0, weights=weights)
     for node in nodes:
@@ -121,7 +121,7 @@ def test_the_merge_is_the_weighted_mean_at_everyone(start: Start) -> None:
     for node in nodes:  # and of any other vector afterwards
         node.ask_merge(np.full(3, node.me, np.float32), round=1)
     for node in nodes:
-        mean = np.frombuffer(node.hear(answers.Mean).vector, np.float32)
+        mean = np.frombuffer(node.hear(answers.MeanTaken).vector, np.float32)
         assert mean.tolist() == [2.0, 2.0, 2.0]
     assert [node.close()["refused"] for node in nodes] == [0] * 5
 
@@ -139,7 +139,7 @@ def test_the_merge_is_over_living_workers(start: Start) -> None:
     until(lambda: nodes[0].events("fault"), "worker 1 is found dead")
     nodes[3].process.kill()
     for node in (nodes[0], nodes[2]):
-        assert node.hear(answers.Mean).among == [0, 2]
+        assert node.hear(answers.MeanTaken).among == [0, 2]
         np.testing.assert_allclose(node.x, (vectors[0] + vectors[2]) / 2, rtol=1e-5)
         node.close()
         assert any(fault.get("dead") == [1, 3] for fault in node.events("fault"))
@@ -156,7 +156,7 @@ def test_a_worker_in_its_optimizer_answers_later(start: Start, tmp_path: Path) -
         lock.__enter__()
         two.append(Node(2, vector=vectors[2], **options))
         ready([one, *two])
-        zero.hear(answers.Ready)
+        zero.hear(answers.CommunicatorReady)
         for _ in range(3):  # contacts of all of them come due
             train([zero, one, *two], 20, 0.005)
             until(lambda: zero.events("request") or two[0].events("request"), "they ask")
@@ -350,7 +350,7 @@ def test_a_communicator_ends_with_its_training_process(start: Start, tmp_path: P
         for node in nodes:
             node.ask_merge()
         for node in nodes:
-            assert node.hear(answers.Mean).among == [0, 2]
+            assert node.hear(answers.MeanTaken).among == [0, 2]
             node.close()
     finally:
         doomed.kill()
@@ -376,7 +376,7 @@ def test_leaving_before_the_merge_is_reported(start: Start) -> None:
         assert node.events("fault")[0]["why"] == "it left before the merge"
         node.ask_merge()
     for node in (nodes[0], nodes[2]):
-        assert node.hear(answers.Mean).among == [0, 2]
+        assert node.hear(answers.MeanTaken).among == [0, 2]
         node.close()
 
 

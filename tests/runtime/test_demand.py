@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from torch import nn
 from worker.common import examples
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.model.inventory import inspect_model
 from decent.runtime.communicator.demand import MAX_AGE, ParameterCopyRequests
 from decent.runtime.shared.network_model import Network
@@ -48,7 +48,7 @@ class TrainedWorker:
         self.worker = Worker(
             me,
             topology,
-            Gossip(),
+            PlainGossip(),
             schedule,
             self.shared.state,
             RunSettings(limits=LIMITS, steps=STEPS),

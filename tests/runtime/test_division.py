@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from decent.runtime.data.division import EpochDivision, LoaderData
-from decent.runtime.data.leases import LeaseOwner, Neighbour
+from decent.runtime.data.leases import LeaseOwner, PeerProgress
 from decent.worker.wire.messages import Progress, Training
 
 SAMPLES = 20
@@ -57,7 +57,7 @@ def test_a_worker_that_joins_late_reads_all_samples_that_it_gets(joined_at: int)
     )
     division.begin(run, LeaseOwner(1, 1))
     division.epochs = EPOCHS
-    division.update(Progress(Training(), since=1), {0: Neighbour(True, 0, None)})
+    division.update(Progress(Training(), since=1), {0: PeerProgress(True, 0, None)})
     read = Counter[int]()
     for number in range(EPOCHS):
         for sample in division.read(number, single_samples):
@@ -126,7 +126,7 @@ class Reader(FakeRun):
 
     def _hear_peer(self) -> None:
         self._division.update(
-            self.report(), {self.peer.me: Neighbour(False, 0, self.peer.report())}
+            self.report(), {self.peer.me: PeerProgress(False, 0, self.peer.report())}
         )
 
 

@@ -17,7 +17,7 @@ from decent.runtime.data.leases import (
     LANE,
     USED,
     LeaseOwner,
-    Neighbour,
+    PeerProgress,
     SampleLeases,
     rebalance_leases,
 )
@@ -35,7 +35,7 @@ class Process:
 
     leases: SampleLeases
     step_s: float
-    neighbours: dict[int, Neighbour]
+    neighbours: dict[int, PeerProgress]
     queue: list[range] = field(default_factory=list)
     epoch: int = 0
     steps: int = 0
@@ -77,12 +77,12 @@ class World:
         neighbours = {}
         for peer in {*range(len(self.lengths))} - {worker}:
             if present is not None:
-                neighbours[peer] = Neighbour(peer not in present, 0, None)
+                neighbours[peer] = PeerProgress(peer not in present, 0, None)
             elif peer in self.processes and not self.processes[peer].is_dead:
                 report = self.processes[peer].report()
-                neighbours[peer] = Neighbour(False, report.since, report)
+                neighbours[peer] = PeerProgress(False, report.since, report)
             else:
-                neighbours[peer] = Neighbour(True, -1, None)
+                neighbours[peer] = PeerProgress(True, -1, None)
         process = Process(SampleLeases(self.lengths, LeaseOwner(since, worker)), step_s, neighbours)
         self.processes[worker] = process
         self.at(self.now_s, partial(self._step, process))
@@ -114,7 +114,7 @@ class World:
                 link = me, peer.leases.me.worker
                 arrival_s = max(self._arrival_s.get(link, 0), self.now_s + self._random.random())
                 self._arrival_s[link] = arrival_s
-                news = Neighbour(False, process.leases.me.since, process.report())
+                news = PeerProgress(False, process.leases.me.since, process.report())
                 self.at(arrival_s, partial(peer.neighbours.__setitem__, me, news))
         self.at(self.now_s + BEAT_S, partial(self._beat, process))
 
@@ -227,9 +227,9 @@ def test_a_worker_that_resumes_is_heard_before_its_samples_are_taken() -> None:
     resumed.merge(before.table)
     own = Process(heir, 1.0, {}).report()
     starting = m.Progress(m.Training(), since=9)
-    rebalance_leases(heir, own, {1: Neighbour(False, 9, starting)}, 0)
+    rebalance_leases(heir, own, {1: PeerProgress(False, 9, starting)}, 0)
     assert heir.count_unused(0, heir.me) == 6
-    rebalance_leases(heir, own, {1: Neighbour(False, 9, Process(resumed, 1.0, {}).report())}, 0)
+    rebalance_leases(heir, own, {1: PeerProgress(False, 9, Process(resumed, 1.0, {}).report())}, 0)
     assert heir.count_unused(0) == 12 - BATCH
 
 
@@ -238,5 +238,5 @@ def test_a_peer_that_is_too_slow_to_have_a_speed_yet_gets_no_samples() -> None:
     used = Lease(LANE, LANE + 1000, USED, 0, 0)
     slow = Progress(Training(batch=32, reading=Reading(leases=(used,))), steps=1)
     own = Progress(Training(batch=32), steps=100, step_s=0.5)
-    rebalance_leases(leases, own, {1: Neighbour(False, 0, slow)}, 0)
+    rebalance_leases(leases, own, {1: PeerProgress(False, 0, slow)}, 0)
     assert leases.count_unused(0, leases.me) == leases.count_unused(0) == 1000

@@ -25,7 +25,12 @@ from decent.launcher.rendezvous import (
     own_address_towards,
 )
 from decent.transport import rendezvous_server
-from decent.transport.rendezvous_server import RendezvousClient, RendezvousServer, Request, Response
+from decent.transport.rendezvous_server import (
+    RendezvousClient,
+    RendezvousRequest,
+    RendezvousServer,
+    Response,
+)
 
 from .nodes import until
 
@@ -166,7 +171,7 @@ def test_another_run_may_use_the_server_with_its_own_token(
 
 @given(
     st.builds(
-        Request,
+        RendezvousRequest,
         st.sampled_from(["run", "other"]),
         st.tuples(st.integers(0, 1)),
         st.sampled_from(["a", "b"]),
@@ -178,20 +183,22 @@ def test_another_run_may_use_the_server_with_its_own_token(
     st.booleans(),
 )
 @settings(max_examples=30)
-def test_strangers_read_and_change_nothing(request: Request, private: bool, signs: bool) -> None:
+def test_strangers_read_and_change_nothing(
+    request: RendezvousRequest, private: bool, signs: bool
+) -> None:
     with closing(RendezvousServer("127.0.0.1", 0, "ours", private)) as server:
 
-        def ask(request: Request) -> Response:
+        def ask(request: RendezvousRequest) -> Response:
             return msgspec.msgpack.decode(
                 server._answer(msgspec.msgpack.encode(request)), type=Response
             )
 
-        ask(Request("run", (0,), "a", text="secret").signed("ours"))
+        ask(RendezvousRequest("run", (0,), "a", text="secret").signed("ours"))
         response = ask(request.signed("theirs") if signs else request)
         assert (response.texts, response.occupied_by) == ([], "")
         assert response.refused or not private
-        assert ask(Request("run", (1,), "c").signed("ours")).texts == ["secret"]
-        assert ask(Request("run", (0,), "c").signed("ours")).occupied_by == "a"
+        assert ask(RendezvousRequest("run", (1,), "c").signed("ours")).texts == ["secret"]
+        assert ask(RendezvousRequest("run", (0,), "c").signed("ours")).occupied_by == "a"
 
 
 def test_a_worker_cannot_run_on_two_machines(
@@ -212,10 +219,10 @@ def test_a_worker_cannot_run_on_two_machines(
 def test_the_network_sees_no_machine_or_folder(
     place: RendezvousAddress, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    requests: list[Request] = []
+    requests: list[RendezvousRequest] = []
     ask = RendezvousClient.ask
 
-    def record(client: RendezvousClient, request: Request) -> Response | None:
+    def record(client: RendezvousClient, request: RendezvousRequest) -> Response | None:
         requests.append(request)
         return ask(client, request)
 
@@ -290,7 +297,7 @@ def test_a_server_survives_invalid_requests(place: RendezvousAddress) -> None:
         assert reader._socket.recv() == b""
     reader._socket.send_multipart([b"two", b"parts"])
     assert reader._socket.recv() == b""
-    news = reader.ask(Request("run", (0,), "here", text="x"))
+    news = reader.ask(RendezvousRequest("run", (0,), "here", text="x"))
     assert news is not None
     assert news.count == 1
     reader.close()
@@ -316,7 +323,7 @@ def test_an_absent_server_never_blocks(
     client = RendezvousClient(place.host, place.port)
     client._socket.setsockopt(zmq.SNDHWM, 1)
     try:
-        assert [client.ask(Request("run", (1,), "here")) for _ in range(5)] == [None] * 5
+        assert [client.ask(RendezvousRequest("run", (1,), "here")) for _ in range(5)] == [None] * 5
     finally:
         client.close()
 

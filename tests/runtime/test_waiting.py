@@ -13,7 +13,7 @@ import pytest
 import torch
 
 import decent
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.files.run_folder import RunFolder
 from decent.process import ranks
 from decent.runtime.shared import answers, communicator_process, waiting
@@ -76,7 +76,7 @@ def test_a_long_wait_is_explained(
 ) -> None:
     shown = []
 
-    def press_ctrl_c(status: Status) -> None:
+    def press_ctrl_c(status: WorkerStatus) -> None:
         if "doing" in status:
             shown.append(status["doing"])
         if status.get("doing"):
@@ -97,7 +97,7 @@ def test_a_long_wait_is_explained(
     ("kind", "awaited"),
     [
         (answers.CommonModelHeld, "its communicator process 5"),
-        (answers.Ready, "the other workers to start"),
+        (answers.CommunicatorReady, "the other workers to start"),
     ],
 )
 def test_a_long_wait_for_the_communicator_is_explained(

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decent import config, schedule
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.errors import ScheduleError
 from decent.schedule import (
     Agenda,
@@ -76,7 +76,7 @@ def test_a_worker_keeps_its_rate_while_an_edge_is_cut() -> None:
     skipped, completed = [], []
     for rule in (Poisson(), Poisson(redistribute=True)):
         c = cluster(
-            graph, Gossip(), rule, 4, merge=False, faults=[cut(0, 1, 5.0)],
+            graph, PlainGossip(), rule, 4, merge=False, faults=[cut(0, 1, 5.0)],
             limits=Limits(chunk=4, silent_s=2.0, dead_s=1e9),
         )  # fmt: skip
         c.run(80.0)
@@ -120,7 +120,7 @@ def test_periodic_counts_are_exact() -> None:
 
 def test_one_peer_on_a_hypercube_is_exact_after_log2_n_rounds() -> None:
     graph = family("hypercube", 16)
-    c = cluster(graph, Gossip(), OnePeer(every=1.0), 5, merge=False)
+    c = cluster(graph, PlainGossip(), OnePeer(every=1.0), 5, merge=False)
     mean = c.total() / 16
     for rounds in range(1, 5):
         c.run(rounds + 0.5)
@@ -291,7 +291,9 @@ def later_and_later(view: View) -> Iterator[Contact]:
 def test_a_users_generator_runs_in_an_agenda_and_in_a_cluster() -> None:
     made = contacts(later_and_later, family("ring", 4), 100.0, steps=40)
     assert made == [(t, peer) for t in (1, 2, 4, 8, 16, 32) for peer in (1, 3)]
-    c = cluster(family("ring", 4), Gossip(), later_and_later, steps=40, learner=lambda worker: None)
+    c = cluster(
+        family("ring", 4), PlainGossip(), later_and_later, steps=40, learner=lambda worker: None
+    )
     c.run(100.0)
     started = [worker.context.stats.started for worker in c.workers.values()]
     skipped = [worker.context.stats.skipped.total() for worker in c.workers.values()]

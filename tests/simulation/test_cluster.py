@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from decent import testing
-from decent.dynamics import Acid, Gossip
+from decent.dynamics import Acid, PlainGossip
 from decent.errors import MissingExtra
 from decent.schedule import Never, Poisson, stream
 from decent.testing import (
@@ -59,7 +59,7 @@ def test_equal_seeds_give_equal_runs_to_the_bit() -> None:
 def step_times(**options: Any) -> list[list[float]]:
     trace: list[dict[str, Any]] = []
     c = cluster(
-        family("line", 2), Gossip(), Never(), steps=8, learner=learner, trace=trace,
+        family("line", 2), PlainGossip(), Never(), steps=8, learner=learner, trace=trace,
         clock=StepClock, merge=False, **options,
     )  # fmt: skip
     c.run(100.0)
@@ -90,7 +90,7 @@ def test_faults_affect_their_worker_at_their_time() -> None:
 
 def test_faults_of_the_network_begin_and_end() -> None:
     faults = [lose(0.25, 1.0, 2.0), lose(0.5, 2.0, 2.0), duplicate(0.5, 1.0), cut(0, 1, 1.0, 1.0)]
-    c = cluster(family("line", 3), Gossip(), Never(), merge=False, faults=faults)
+    c = cluster(family("line", 3), PlainGossip(), Never(), merge=False, faults=faults)
     seen = []
     for time in (0.5, 1.5, 2.5, 3.5, 4.5):
         c.run(time)
@@ -100,7 +100,7 @@ def test_faults_of_the_network_begin_and_end() -> None:
 
 def test_a_paused_worker_gets_its_messages_when_it_wakes() -> None:
     c = cluster(
-        family("line", 2), Gossip(), Poisson(), merge=False, faults=[pause(1, 1.0, 2.0)],
+        family("line", 2), PlainGossip(), Poisson(), merge=False, faults=[pause(1, 1.0, 2.0)],
         network=Network(family("line", 2), Link(0.1)),
     )  # fmt: skip
     c.run(2.9)
@@ -111,7 +111,7 @@ def test_a_paused_worker_gets_its_messages_when_it_wakes() -> None:
 
 
 def test_runs_stop_at_the_requested_time() -> None:
-    c = cluster(family("line", 2), Gossip(), Poisson(), merge=False)
+    c = cluster(family("line", 2), PlainGossip(), Poisson(), merge=False)
     assert c.run(7.25).now_s == 7.25
     c.run(20.0, until=lambda c: c.now_s > 9.0)
     assert 9.0 < c.now_s < 10.0

@@ -10,7 +10,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from decent.dynamics import Acid, Dynamics, Gossip
+from decent.dynamics import Acid, Dynamics, PlainGossip
 from decent.schedule import Poisson
 from decent.testing import Cluster, Limits, Network, cluster
 from decent.topology import Link, family
@@ -56,7 +56,7 @@ def test_adapted_momentum_converges_at_any_delay(round_trip: float) -> None:
     early, late = distances(Acid(), [20.0, 60.0], 3, round_trip / 2)
     assert late < 0.25 * early
     if round_trip <= 3:
-        assert late < 0.5 * distances(Gossip(), [60.0], 3, round_trip / 2)[0]
+        assert late < 0.5 * distances(PlainGossip(), [60.0], 3, round_trip / 2)[0]
 
 
 def test_momentum_at_nominal_rates_diverges_at_three_units() -> None:

@@ -20,20 +20,20 @@ from decent.launcher import short_status
 from decent.launcher.agreement import LaunchSettings
 from decent.launcher.friends import data, invitation, upload
 from decent.launcher.servers import MachineMessage
-from decent.launcher.sites.checks import Site
+from decent.launcher.sites.checks import SiteDigests
 from decent.runtime.shared.endpoints import Endpoint
 from decent.runtime.training_process import schedulers
 from decent.runtime.training_process.common_start import FirstModel
 from decent.transport.keyring import Handover
 from decent.transport.local_network import Announcement
-from decent.transport.rendezvous_server import Request, Response
+from decent.transport.rendezvous_server import RendezvousRequest, Response
 from decent.worker.wire import frames, messages
 
 PUBLISHED = {
     "terms.json": LaunchSettings,
     "endpoint.json": Endpoint,
     "initial.json": FirstModel,
-    "site.json": Site,
+    "site.json": SiteDigests,
     "ready.json": dict[str, bool],
     "alive.txt": str,
     "result.json": WorkerResult,
@@ -42,7 +42,7 @@ PUBLISHED = {
 }
 """the files that workers publish, with their types"""
 OF_MACHINES = [
-    Request,
+    RendezvousRequest,
     Response,
     MachineMessage,
     invitation.InvitationCode,
@@ -95,7 +95,7 @@ def digits_of_workers() -> int:
     """Return the digits of the messages of workers and of served experts."""
     kinds = [
         sorted(classes, key=lambda each: each.__struct_config__.tag)
-        for classes in (messages.message_classes(), _subclasses(experts.Message))
+        for classes in (messages.message_classes(), _subclasses(experts.ExpertMessage))
     ]
     return digits_of([frames.Header, *kinds[0], *kinds[1]])
 

@@ -9,7 +9,7 @@ from threading import Thread
 
 import numpy as np
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.schedule import Never
 from decent.topology import family
 from decent.transport.zeromq import ZeroMQ
@@ -26,7 +26,7 @@ def test_a_peer_written_from_the_documentation_works() -> None:
     ours, theirs = np.random.default_rng(0).normal(size=(2, 10)).astype(np.float32)
     mean, limits = (ours + theirs) / 2, Limits(chunk=CHUNK, beat_s=0.02)
     settings = RunSettings(run="r", limits=limits)
-    worker = Worker(0, family("ring", 2), Gossip(), Never(), ours[None].copy(), settings)
+    worker = Worker(0, family("ring", 2), PlainGossip(), Never(), ours[None].copy(), settings)
     sockets = ZeroMQ("r/0/0", "tcp://127.0.0.1:*", frames.HEADER_BYTES)
     peer = scope["Peer"](sockets.address, "r", theirs, worker.identity)
     thread = Thread(target=peer.take_part, daemon=True)

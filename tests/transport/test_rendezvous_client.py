@@ -8,7 +8,7 @@ import pytest
 import zmq
 
 from decent.transport import rendezvous_server
-from decent.transport.rendezvous_server import RendezvousClient, Request
+from decent.transport.rendezvous_server import RendezvousClient, RendezvousRequest
 
 
 @pytest.mark.timeout(20)
@@ -27,7 +27,7 @@ def test_a_late_answer_to_an_earlier_request_is_no_answer(monkeypatch: pytest.Mo
         client = RendezvousClient("127.0.0.1", port)
         answers = []
         while thread.is_alive():
-            answers.append(client.ask(Request("run", (), "here")))
+            answers.append(client.ask(RendezvousRequest("run", (), "here")))
         client.close()
     assert len(answers) >= 2
     assert set(answers) == {None}

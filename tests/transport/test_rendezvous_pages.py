@@ -7,8 +7,8 @@ from contextlib import closing
 from decent.transport.rendezvous_server import (
     PAGE_BYTES,
     RendezvousClient,
+    RendezvousRequest,
     RendezvousServer,
-    Request,
 )
 
 
@@ -19,11 +19,11 @@ def test_a_machine_that_has_missed_a_long_answer_gets_it_in_pages() -> None:
         closing(RendezvousClient("127.0.0.1", server.port)) as client,
     ):
         for me, text in enumerate(texts):
-            client.ask(Request("run", (me,), f"machine {me}", text=text))
-        assert client.ask(Request("run", (16,), "slow")).texts == texts
+            client.ask(RendezvousRequest("run", (me,), f"machine {me}", text=text))
+        assert client.ask(RendezvousRequest("run", (16,), "slow")).texts == texts
         received = []
         since = 0
-        while (page := client.ask(Request("run", (16,), "slow", since=since))).texts:
+        while (page := client.ask(RendezvousRequest("run", (16,), "slow", since=since))).texts:
             assert sum(map(len, page.texts)) <= PAGE_BYTES
             received += page.texts
             since = page.count

@@ -20,8 +20,8 @@ from typing import NamedTuple
 import numpy as np
 
 from decent.worker.parts.chooser import PartChooser, TimedStep
-from decent.worker.parts.positions import PeerProgress
-from decent.worker.parts.slices import Grid
+from decent.worker.parts.positions import PeerPosition
+from decent.worker.parts.slices import PartSizes
 from decent.worker.wire.messages import Offer
 
 
@@ -59,7 +59,7 @@ class Run:
     """of each worker, at each step"""
 
     def train(self) -> Run:
-        self.grid = Grid.of_samples(self.batch, 1, len(self.machines))
+        self.grid = PartSizes.of_samples(self.batch, 1, len(self.machines))
         firsts_s = [
             each.new_s + each.step_s((each.most or self.batch) / self.batch)
             for each in self.machines
@@ -69,7 +69,7 @@ class Run:
             for me, each in enumerate(self.machines)
         ]
         self.parts = [[range(each.most or self.batch)] for each in self.machines]
-        self._reports = [deque([(0.0, PeerProgress(0, each.report()))]) for each in self.choosers]
+        self._reports = [deque([(0.0, PeerPosition(0, each.report()))]) for each in self.choosers]
         self.began_s = max(firsts_s)
         queue = [(self.began_s, me, self._work(me)) for me in range(len(self.machines))]
         while queue and queue[0][0] < math.inf:
@@ -119,7 +119,7 @@ class Run:
                 reports.popleft()
         chooser = self.choosers[me]
         chooser.hear({k: each[0][1] for k, each in enumerate(self._reports) if k != me}, self.now_s)
-        report = PeerProgress(chooser.positions.step, chooser.report(), has_ended)
+        report = PeerPosition(chooser.positions.step, chooser.report(), has_ended)
         self._reports[me].append((self.now_s + self.delay_s, report))
 
     @property

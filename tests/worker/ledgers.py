@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from decent.dynamics import Acid, Dadao, Gossip
+from decent.dynamics import Acid, Dadao, PlainGossip
 from decent.schedule import stream
 from decent.testing import Cluster
 from decent.topology import family
@@ -14,7 +14,7 @@ from decent.worker import Worker
 from decent.worker.ledger.entries import Entry, decoded
 
 LINE = family("line", 3, rate=1.0)
-DYNAMICS = [Gossip(), Acid(), Dadao(1.0, 20.0)]
+DYNAMICS = [PlainGossip(), Acid(), Dadao(1.0, 20.0)]
 Ledgers = dict[int, list[Entry]]
 
 

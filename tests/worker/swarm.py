@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from decent.testing import Cluster
 from decent.worker import Worker
 from decent.worker.parts.chooser import PartChooser, TimedStep
-from decent.worker.parts.positions import PeerProgress
-from decent.worker.parts.slices import Grid
+from decent.worker.parts.positions import PeerPosition
+from decent.worker.parts.slices import PartSizes
 from decent.worker.wire.messages import Offer
 
 POLL_S = 0.2
@@ -88,7 +88,7 @@ class Scripts:
         ):
             yield POLL_S
         self._exchange(worker, chooser)
-        chooser.divide(Grid.of_samples(batch, 1, worker.topology.n), c.now_s)
+        chooser.divide(PartSizes.of_samples(batch, 1, worker.topology.n), c.now_s)
         for step in range(steps):
             self._exchange(worker, chooser, tells=chooser.share_at(step) > 0)
             while chooser.must_wait(c.now_s):
@@ -116,7 +116,7 @@ class Scripts:
     def _exchange(self, worker: Worker, chooser: PartChooser, tells: bool = True) -> None:
         progress = worker.run_progress
         peers = {
-            k: PeerProgress(each.step, each.training.part, each.ended)
+            k: PeerPosition(each.step, each.training.part, each.ended)
             for k, each in progress.live_peer_reports()
             if each.training.part and not progress.is_lost(k)
         }

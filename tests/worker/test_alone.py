@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.errors import DeclaredDead, NoOtherWorker
 from decent.schedule import Never
 from decent.testing import Cluster, Limits, Network, cluster, cut, graphs, kill, pause
@@ -26,7 +26,7 @@ def no_step(worker: Worker) -> None:
 
 def run(graph: Topology, faults: list[object], until_s: float = 300.0, **limits: bool) -> Cluster:
     c = cluster(
-        graph, Gossip(), Never(), steps=5, learner=no_step, faults=faults,
+        graph, PlainGossip(), Never(), steps=5, learner=no_step, faults=faults,
         limits=replace(LIMITS, **limits),
     )  # fmt: skip
     return c.run(until_s)
@@ -84,7 +84,7 @@ def test_a_worker_without_any_peer_fails() -> None:
     graph = family("line", 2)
     network = Network(graph, cut={frozenset((0, 1))})
     c = cluster(
-        graph, Gossip(), Never(), steps=99, learner=no_step, limits=LIMITS, network=network
+        graph, PlainGossip(), Never(), steps=99, learner=no_step, limits=LIMITS, network=network
     ).run(300.0)
     assert sorted(c.down) == [0, 1]
     assert all("has met no neighbour" in why for why in c.down.values())

@@ -27,7 +27,7 @@ from decent.testing import (
 )
 from decent.topology import Link, family
 from decent.worker import Driver, Ledger, RunSettings, Worker
-from decent.worker.ledger.entries import Balance, Exchange
+from decent.worker.ledger.entries import Balance, ExchangeEntry
 
 from .common import Scattered, examples, talking
 from .ledgers import DYNAMICS, LINE, Ledgers, as_written, balance_every, learner
@@ -213,7 +213,7 @@ def test_an_incomplete_ledger_belongs_to_a_dead_worker() -> None:
     report = audit({me: lines[me] for me in (0, 2)})  # not even a folder
     assert report.balanced
     assert len(report.one_sided) > 10
-    holes = [line for line in lines[1] if not isinstance(line, Exchange)]
+    holes = [line for line in lines[1] if not isinstance(line, ExchangeEntry)]
     assert not audit({**lines, 1: holes}).balanced
 
 
@@ -232,6 +232,6 @@ def test_workers_that_measure_some_chunks_balance() -> None:
     report = checked(lines)
     assert report.edges[0].chunks % 10 == 0
     for line in lines[1]:
-        if isinstance(line, Exchange):
+        if isinstance(line, ExchangeEntry):
             line.moved = [2 * each for each in line.moved]
     assert not audit(lines).balanced

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.schedule import Never, Poisson
 from decent.testing import Cluster, Limits, Network, cluster, fault_scripts
 from decent.topology import Link, family
@@ -52,7 +52,9 @@ def capped(
     graph = family(name, n, rate=contacts)
     network = options.pop("network", None) or Meter(graph, Link(0.05), seed=1)
     limits = Limits(chunk=CHUNK, bandwidth=rate, beat_s=1.0, dead_s=1e9, start_s=1e9)
-    return cluster(graph, Gossip(), Poisson(), values, network=network, limits=limits, **options)
+    return cluster(
+        graph, PlainGossip(), Poisson(), values, network=network, limits=limits, **options
+    )
 
 
 @examples(4)
@@ -113,7 +115,7 @@ def test_a_merge_respects_the_limit() -> None:
     graph = family("ring", 5)
     network = Meter(graph, Link(0.01))
     c = cluster(
-        graph, Gossip(), Never(), 400, network=network, steps=3, learner=lambda worker: None,
+        graph, PlainGossip(), Never(), 400, network=network, steps=3, learner=lambda worker: None,
         limits=Limits(chunk=CHUNK, bandwidth=rate),
     )  # fmt: skip
     c.run(1000.0)

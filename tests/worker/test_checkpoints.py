@@ -11,7 +11,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.dynamics import Acid, Array, Dadao, Gossip, System
+from decent.dynamics import Acid, Array, Dadao, PlainGossip, System
 from decent.observe.audit.balance import audit
 from decent.schedule import Agenda, Everyone, Poisson, View, Window, stream
 from decent.testing import Cluster, Limits, Network, Pace, cluster, contacts, fault_scripts, graphs
@@ -148,7 +148,7 @@ def test_a_consistent_cut_has_exchanges_in_flight() -> None:
 
 
 def test_every_dynamics_resumes_up_to_the_merge() -> None:
-    for dynamics in (Gossip(), Acid(), Dadao(1.0, 20.0)):
+    for dynamics in (PlainGossip(), Acid(), Dadao(1.0, 20.0)):
         ledgers: Ledgers = {}
         c = busy(dynamics, [], ledgers)
         for at_s in (11.0, 13.0, 22.0):
@@ -165,7 +165,7 @@ def test_every_dynamics_resumes_up_to_the_merge() -> None:
 def test_an_inconsistent_cut_is_detected() -> None:
     """The audit finds the errors of a resume from inconsistent checkpoints."""
     ledgers: Ledgers = {}
-    c = busy(Gossip(), [], ledgers)
+    c = busy(PlainGossip(), [], ledgers)
     c.run(16.0)
     first, *_, last = c.saved[1]
     assert last["stats"]["values_mixed"] > first["stats"]["values_mixed"] + 20  # a whole model
@@ -179,7 +179,7 @@ def test_an_inconsistent_cut_is_detected() -> None:
 def request_after_a_checkpoint() -> tuple[Cluster, Worker, Worker, Any]:
     """Let the first of two workers save a checkpoint, and then ask the second for an exchange."""
     graph = family("line", 2, rate=1.0)
-    c = cluster(graph, Gossip(), Poisson(), 4, checkpoint_every=5, merge=False)
+    c = cluster(graph, PlainGossip(), Poisson(), 4, checkpoint_every=5, merge=False)
     c.run(0.5)
     a, b = c.workers.values()
     a.checkpoint(c.now_s)
@@ -209,7 +209,7 @@ def test_messages_wait_for_a_checkpoint() -> None:
 def test_a_worker_without_an_interval_follows_the_others() -> None:
     """All workers do this when a run is asked to stop. The order does not matter."""
     graph = family("line", 2, rate=1.0)
-    c = cluster(graph, Gossip(), Poisson(), 4, merge=False)
+    c = cluster(graph, PlainGossip(), Poisson(), 4, merge=False)
     c.run(5.0)
     assert c.saved == {0: [], 1: []}
     c.workers[0].context.cut = 5

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from decent.dynamics import Acid, Gossip
+from decent.dynamics import Acid, PlainGossip
 from decent.observe.audit.balance import audit
 from decent.schedule import Poisson, stream
 from decent.testing import cluster
@@ -17,8 +17,8 @@ from .ledgers import Ledgers, as_written
 CLIP, VALUES = 0.5, 40
 
 
-@pytest.mark.parametrize(("name", "dynamics"), [("exact", Acid()), ("bf16", Gossip())])
-def test_steps_are_bounded_and_the_sum_stays(name: str, dynamics: Gossip | Acid) -> None:
+@pytest.mark.parametrize(("name", "dynamics"), [("exact", Acid()), ("bf16", PlainGossip())])
+def test_steps_are_bounded_and_the_sum_stays(name: str, dynamics: PlainGossip | Acid) -> None:
     ledgers: Ledgers = {}
     start = 10 * stream(0, "start").normal(size=(4, VALUES)).astype("f4")
     c = cluster(
@@ -39,7 +39,9 @@ def test_steps_are_bounded_and_the_sum_stays(name: str, dynamics: Gossip | Acid)
 def test_close_models_are_not_clipped() -> None:
     line = family("line", 2)
     plain, clipped = (
-        cluster(line, Gossip(), Poisson(), 4, merge=False, codec=codecs.get("exact", clip=clip))
+        cluster(
+            line, PlainGossip(), Poisson(), 4, merge=False, codec=codecs.get("exact", clip=clip)
+        )
         for clip in (0.0, 1e6)
     )
     for each in (plain, clipped):

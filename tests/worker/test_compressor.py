@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 import torch
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.schedule import Poisson
-from decent.simulation.rounds.encoding import Encoding
+from decent.simulation.rounds.encoding import RowEncoding
 from decent.testing import Cluster, StepClock, cluster
 from decent.topology import family
 from decent.worker.gossip.compressor import Compressed
@@ -47,7 +47,7 @@ class Projection:
 def pair(compressor: Any, steps: int, **options: Any) -> Cluster:
     return cluster(
         family("complete", 2).with_models_per_worker(4),
-        Gossip(),
+        PlainGossip(),
         Poisson(),
         initial=np.zeros((2, VALUES), np.float32),
         steps=steps,
@@ -72,7 +72,7 @@ def test_gossip_gives_it_matrices_and_the_same_numbers_at_both_ends() -> None:
 def test_a_round_based_method_gives_it_whole_matrices() -> None:
     compressor = Projection()
     rows = torch.randn(2, VALUES)
-    sent, _ = Encoding.of(Compressed(compressor=compressor), SHAPES).round_trip(rows)
+    sent, _ = RowEncoding.of(Compressed(compressor=compressor), SHAPES).round_trip(rows)
     assert compressor.shapes == {(200, 128), (1, 128), (4, 12)}
     assert float((rows * sent).sum() / (rows * rows).sum()) == pytest.approx(0.25, abs=0.02)
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.dynamics import Array, Gossip, System
+from decent.dynamics import Array, PlainGossip, System
 from decent.schedule import Poisson, stream
 from decent.testing import Cluster, Fault, Limits, Network, cluster, fault_scripts, graphs
 from decent.topology import Link, Topology, family
@@ -115,6 +115,6 @@ def test_the_sum_over_workers_is_conserved(
 def test_these_runs_have_exchanges(near: bool) -> None:
     graph = family("ring", 4)
     network = Network(graph, Link(0.3))
-    c = cluster(graph, Gossip(), Poisson(), 9, network=network, merge=False, near=near)
+    c = cluster(graph, PlainGossip(), Poisson(), 9, network=network, merge=False, near=near)
     c.run(TALK_S)
     assert sum(worker.context.stats.completed for worker in c.workers.values()) > 10

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.dynamics import Diloco, Gossip
+from decent.dynamics import Diloco, PlainGossip
 from decent.errors import ConfigError, ModelError
 from decent.observe.audit.balance import audit
 from decent.schedule import Continuous, stream
@@ -90,7 +90,7 @@ def make(n: int = 3, learner: Callable[[Worker], None] = wander, **options: Any)
     }
     return cluster(
         topology,
-        Gossip(),
+        PlainGossip(),
         options.pop("schedule", Continuous()),
         network=network,
         clock=StepClock,
@@ -574,7 +574,7 @@ def test_a_limit_of_the_bandwidth_is_kept() -> None:
 
 @pytest.mark.parametrize(
     ("graph", "dynamics", "message"),
-    [("ring", Gossip(), "an edge between every two"), ("complete", Diloco(), "no outer step")],
+    [("ring", PlainGossip(), "an edge between every two"), ("complete", Diloco(), "no outer step")],
 )
 def test_other_graphs_and_dynamics_are_refused(graph: str, dynamics: Any, message: str) -> None:
     with pytest.raises(ConfigError, match=message):

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.worker.parts.coverage import Coverage
-from decent.worker.parts.slices import Grid
+from decent.worker.parts.slices import PartSizes
 
 slices = st.none() | st.sampled_from([(0, 4), (4, 4), (2, 5), (0, 8)])
 
@@ -23,7 +23,7 @@ def test_overlaps_do_not_hide_gaps(
         for me, part in enumerate(parts):
             if part is not None:
                 is_taken[step, part[0] : sum(part)] = True
-                workers[me].on_step(step, Grid(8).cut(*part, step), 8)
+                workers[me].on_step(step, PartSizes(8).cut(*part, step), 8)
                 workers[0].hear(me, workers[me].latest)
     counted = workers[0].left_out(range(first, len(steps)), 8)
     assert counted == pytest.approx(1 - is_taken[first:].mean())

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.errors import ProtocolError
 from decent.observe.audit.balance import audit
 from decent.observe.sooner import find_limits
@@ -24,7 +24,7 @@ from decent.worker.codes import dense
 from decent.worker.codes.common import UNIT, CommonModel
 from decent.worker.codes.dense import Changes
 from decent.worker.continuous.replica import Pieces
-from decent.worker.costs import Costs, run_here
+from decent.worker.costs import WorkCosts, run_here
 from decent.worker.slots import Array, Slots
 
 from .common import examples
@@ -104,7 +104,7 @@ def test_any_payload_is_refused_or_stays_inside_its_target(
 
 
 def test_the_common_model_does_not_overflow_or_change_a_snapshot() -> None:
-    common = CommonModel(Slots(np.zeros((1, 300), "f4"), Gossip().system(1, 1), 300), run_here)
+    common = CommonModel(Slots(np.zeros((1, 300), "f4"), PlainGossip().system(1, 1), 300), run_here)
     common.clear()
     update, _ = dense.encode(Changes.of(np.full(300, -3, "f4")), 1, UNIT)
     common.add(0, update)
@@ -191,7 +191,7 @@ def test_link_and_processor_choose_the_code(
 ) -> None:
     """Bits are per parameter and step. A dense round takes the processor `work_steps`."""
     each_s = work_steps * STEP_S / VALUES / 2
-    costs = Costs(2 * each_s, 30 * each_s, each_s, each_s)
+    costs = WorkCosts(2 * each_s, 30 * each_s, each_s, each_s)
     limits = replace(DENSE, bandwidth=link_bits * VALUES / 8 / STEP_S, costs=costs)
     c = workers(2, limits=limits, steps=100).run(30 * STEP_S)
     stats = c.workers[0].context.stats
@@ -210,7 +210,7 @@ def test_a_shared_core_is_spared_until_a_round_takes_two_steps(
     work_steps: float, round_steps: float
 ) -> None:
     each_s = work_steps * STEP_S / VALUES / 2
-    costs = Costs(2 * each_s, 30 * each_s, each_s, each_s)
+    costs = WorkCosts(2 * each_s, 30 * each_s, each_s, each_s)
     limits = replace(DENSE, costs=costs, effort=0.2, least_effort=0.04)
     c = workers(2, limits=limits, steps=100).run(30 * STEP_S)
     stats = c.workers[0].context.stats
@@ -228,7 +228,7 @@ def test_the_user_is_told_what_delays_the_updates(
     link_bits: float, work_steps: float, expected: list[str]
 ) -> None:
     each_s = work_steps * STEP_S / VALUES / 2
-    limits = replace(DENSE, costs=Costs(2 * each_s, 30 * each_s, each_s, each_s))
+    limits = replace(DENSE, costs=WorkCosts(2 * each_s, 30 * each_s, each_s, each_s))
     uplink_bps = link_bits * VALUES / STEP_S
     c = workers(2, limits=limits, steps=100, uplink_bps=uplink_bps).run(90 * STEP_S)
     assert find_limits([c.workers[0].context.stats.as_dict()]) == expected

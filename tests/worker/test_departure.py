@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.schedule import Never, Poisson
 from decent.testing import Limits, Network, cluster, cut
 from decent.topology import Link, Topology, family
@@ -31,7 +31,7 @@ def departing(topology: Topology, dynamics: Any, schedule: Any, **options: Any) 
 @pytest.mark.parametrize("neighbours", [1, 2, 4])
 def test_it_halves_what_it_takes_along_with_each_neighbour(neighbours: int) -> None:
     star = family("star", neighbours + 1)
-    c = departing(star, Gossip(), Never(), network=Network(star, Link(0.05)))
+    c = departing(star, PlainGossip(), Never(), network=Network(star, Link(0.05)))
     total = c.total()
     c.run(10.0)
     left = c.workers[0]
@@ -43,7 +43,7 @@ def test_it_halves_what_it_takes_along_with_each_neighbour(neighbours: int) -> N
 
 def test_the_sum_stays_while_all_others_exchange() -> None:
     ring = family("ring", 6, rate=2.0)
-    c = departing(ring, Gossip(), Poisson(), network=Network(ring, Link(0.05)))
+    c = departing(ring, PlainGossip(), Poisson(), network=Network(ring, Link(0.05)))
     c.run(15.0)
     assert sorted(c.workers[0].departure.reached) == [1, 5]
     for worker in c.workers.values():
@@ -55,7 +55,7 @@ def test_the_sum_stays_while_all_others_exchange() -> None:
 def test_it_does_not_wait_for_neighbours_that_cannot_be_reached() -> None:
     line = family("line", 3)
     faults = [cut(0, 1, 2.0, math.inf)]
-    c = departing(line, Gossip(), Never(), network=Network(line, Link(0.05)), faults=faults)
+    c = departing(line, PlainGossip(), Never(), network=Network(line, Link(0.05)), faults=faults)
     c.run(40.0)
     assert c.workers[0].departure.done
     assert c.workers[0].departure.reached == []

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.schedule import Continuous, Everyone, Poisson
 from decent.testing import Cluster, Fault, Limits, Network, cluster, cut, kill, lose, pause, rejoin
 from decent.topology import Link, family
@@ -25,7 +25,7 @@ all_methods = pytest.mark.parametrize(
 def run(schedule: Any, faults: list[Fault], trace: list[dict[str, Any]] | None = None) -> Cluster:
     """Return three workers after their merge."""
     c = cluster(
-        THREE, Gossip(), schedule, initial=np.zeros((3, 8), np.float32), steps=int(END_S),
+        THREE, PlainGossip(), schedule, initial=np.zeros((3, 8), np.float32), steps=int(END_S),
         learner=step, network=Network(THREE, Link(0.02)), limits=LIMITS, clock=StepClock,
         faults=faults, trace=trace,
     ).run(200.0)  # fmt: skip

@@ -11,7 +11,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from decent.dynamics import Acid, Gossip, System
+from decent.dynamics import Acid, PlainGossip, System
 from decent.errors import DynamicsError, PeerRefused, RuntimeFault
 from decent.schedule import Contact, Never, Poisson, View
 from decent.schedule import get as get_schedule
@@ -33,7 +33,7 @@ def worker(me: int, value: float = 0.0, topology: Topology = LINE, **options: An
     of_driver = {name: options.pop(name) for name in ("epoch", "local_peers") if name in options}
     driver = Driver(clock=UniformClock(), **of_driver)
     settings = RunSettings(**{"limits": Limits(chunk=2, window=2), **options})
-    return Worker(me, topology, Gossip(), schedule, state, settings, driver)
+    return Worker(me, topology, PlainGossip(), schedule, state, settings, driver)
 
 
 def said(speaker: Worker, *kinds: type[m.Message]) -> list[Packet]:
@@ -224,7 +224,7 @@ def test_a_reply_names_the_request_that_it_answers() -> None:
 def test_slow_replies_cause_few_repeats() -> None:
     graph = family("line", 2, rate=0.1)
     c = cluster(
-        graph, Gossip(), Poisson(), network=Network(graph, Link(15.0)), merge=False,
+        graph, PlainGossip(), Poisson(), network=Network(graph, Link(15.0)), merge=False,
         limits=Limits(chunk=4, silent_s=1e9, dead_s=1e9),
     )  # fmt: skip
     c.run(1000.0)
@@ -341,7 +341,7 @@ def test_both_ends_start_at_once_and_one_exchange_happens() -> None:
     trace: list[dict[str, Any]] = []
     start = np.array([[0.0, 4.0], [2.0, 0.0]])
     c = cluster(
-        LINE, Gossip(), at_once, initial=start, merge=False, trace=trace,
+        LINE, PlainGossip(), at_once, initial=start, merge=False, trace=trace,
         network=Network(LINE, Link(0.3)), limits=Limits(chunk=1),
     )  # fmt: skip
     c.run(4.0)
@@ -358,7 +358,13 @@ def test_an_edge_carries_one_exchange_at_a_time() -> None:
     trace: list[dict[str, Any]] = []
     graph = family("line", 2, rate=5.0)
     c = cluster(
-        graph, Gossip(), Poisson(), 1, network=Network(graph, Link(0.3)), trace=trace, merge=False
+        graph,
+        PlainGossip(),
+        Poisson(),
+        1,
+        network=Network(graph, Link(0.3)),
+        trace=trace,
+        merge=False,
     )
     c.run(60.0)
     order = [e["event"] for e in trace if e["event"] in ("reply", "apply")]
@@ -375,7 +381,7 @@ def test_an_edge_carries_one_exchange_at_a_time() -> None:
 
 def test_skips_are_counted_by_reason() -> None:
     c = cluster(
-        family("star", 4, rate=10.0), Gossip(), Poisson(), merge=False,
+        family("star", 4, rate=10.0), PlainGossip(), Poisson(), merge=False,
         network=Network(family("star", 4), Link(0.5)),
         limits=Limits(max_open=1, silent_s=2.0, dead_s=6.0),
         faults=[kill(3, 10.0), cut(0, 2, 10.0, 4.0)],
@@ -392,7 +398,7 @@ def test_skips_are_counted_by_reason() -> None:
 
 
 def test_a_system_without_effective_exchanges_needs_the_schedule_never() -> None:
-    class Mute(Gossip):
+    class Mute(PlainGossip):
         def system(self, chi_1: float, chi_2: float) -> Any:
             return replace(super().system(chi_1, chi_2), message=np.zeros(1))
 
@@ -440,7 +446,7 @@ def test_a_refusal_reads_the_same_whoever_greets_first(first: int) -> None:
 def test_another_number_format_is_refused() -> None:
     a = worker(0)
     single = Worker(
-        1, LINE, Gossip(), Never(), np.zeros((1, 4), "f4"), RunSettings(limits=Limits(chunk=2))
+        1, LINE, PlainGossip(), Never(), np.zeros((1, 4), "f4"), RunSettings(limits=Limits(chunk=2))
     )
     single.start(0.0)
     a.receive(said(single)[0], 0.0)

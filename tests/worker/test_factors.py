@@ -27,7 +27,7 @@ from decent.worker import Worker
 from decent.worker.codes import dense, factors
 from decent.worker.codes.tensors import Block, Tensors
 from decent.worker.continuous.replica import Pieces
-from decent.worker.costs import Costs
+from decent.worker.costs import WorkCosts
 from decent.worker.gossip import rounding
 from decent.worker.gossip.edge import RESOLUTION
 from decent.worker.slots import Array
@@ -51,10 +51,10 @@ def change(rows: int, columns: int, *seed: int) -> Array:
 
 
 def round_trip(
-    matrix: Array, bits: float, encoder: factors.Encoder | None = None
+    matrix: Array, bits: float, encoder: factors.FactorEncoder | None = None
 ) -> tuple[Array, int]:
     blocks = [Block(0, *matrix.shape)]
-    encoded = (encoder or factors.Encoder(blocks)).encode(matrix.ravel(), bits, RESOLUTION)
+    encoded = (encoder or factors.FactorEncoder(blocks)).encode(matrix.ravel(), bits, RESOLUTION)
     assert encoded is not None
     payload, own, removed = encoded
     sent = factors.decode(payload, blocks).part(0, matrix.size, RESOLUTION).reshape(matrix.shape)
@@ -126,7 +126,9 @@ def test_factors_carry_nearly_as_much_as_the_svd(shape: Any, bits: float, size: 
     matrix = change(*shape) * np.float32(size)
     sent, nbytes = round_trip(matrix, bits)
     squares = np.linalg.svd(matrix, compute_uv=False) ** 2
-    best = squares[: factors.Encoder([]).rank_for(Block(0, *shape), bits)].sum() / squares.sum()
+    best = (
+        squares[: factors.FactorEncoder([]).rank_for(Block(0, *shape), bits)].sum() / squares.sum()
+    )
     assert carried(matrix, sent) > 0.8 * best
     assert 8 * nbytes / matrix.size < 1.7 * bits
 
@@ -172,7 +174,9 @@ def test_an_odd_matrix_gets_closer(name: str) -> None:
 
 def test_a_pruned_matrix_is_left_to_a_code_with_zeros() -> None:
     pruned = change(200, 200) * (stream(0, "mask").random((200, 200)) < 0.5)
-    assert factors.Encoder([Block(0, 200, 200)]).encode(pruned.ravel(), 0.1, RESOLUTION) is None
+    assert (
+        factors.FactorEncoder([Block(0, 200, 200)]).encode(pruned.ravel(), 0.1, RESOLUTION) is None
+    )
 
 
 def payload_of(rank: int, scale: float, integers: Array) -> Array:
@@ -205,7 +209,9 @@ def test_sums_samples_and_parts_agree(shapes: list[tuple[int, ...]], data: st.Da
     size = sum(each.size for each in blocks)
     vectors = []
     for seed, bits in enumerate((1.0, 4.0)):
-        encoded = factors.Encoder(blocks).encode(change(1, size, seed).ravel(), bits, RESOLUTION)
+        encoded = factors.FactorEncoder(blocks).encode(
+            change(1, size, seed).ravel(), bits, RESOLUTION
+        )
         assert encoded is not None
         vectors.append(encoded[1])
     one, other = vectors
@@ -227,8 +233,8 @@ def test_threads_find_and_add_the_same_factors(threads: int, shape: tuple[int, i
     values = change(*shape).ravel()
     integers = np.zeros(values.size, np.int32)
     with closing(LoopThreads(threads)) as run:
-        alone = factors.Encoder(blocks).encode(values, 0.5, RESOLUTION)
-        together = factors.Encoder(blocks, run).encode(values, 0.5, RESOLUTION)
+        alone = factors.FactorEncoder(blocks).encode(values, 0.5, RESOLUTION)
+        together = factors.FactorEncoder(blocks, run).encode(values, 0.5, RESOLUTION)
         assert alone is not None
         assert together is not None
         together[1].add_to(integers, run=run)
@@ -237,7 +243,7 @@ def test_threads_find_and_add_the_same_factors(threads: int, shape: tuple[int, i
 
 
 def test_an_encoder_finds_a_change_that_its_earlier_directions_hide() -> None:
-    encoder = factors.Encoder([Block(0, 200, 200)])
+    encoder = factors.FactorEncoder([Block(0, 200, 200)])
     for columns in slice(0, 100), slice(100, 200):
         matrix = np.zeros((200, 200), np.float32)
         matrix[:, columns] = change(200, 3) @ change(3, 100) / STEP
@@ -251,7 +257,7 @@ def test_an_encoder_finds_a_change_that_its_earlier_directions_hide() -> None:
 @given(st.data())
 def test_a_damaged_payload_is_refused_or_finite(data: st.DataObject) -> None:
     blocks = Tensors([(20, 30), (30,)]).blocks
-    encoded = factors.Encoder(blocks).encode(change(1, 630).ravel(), 1.0, RESOLUTION)
+    encoded = factors.FactorEncoder(blocks).encode(change(1, 630).ravel(), 1.0, RESOLUTION)
     assert encoded is not None
     damaged = bytearray(encoded[0][: data.draw(st.integers(0, 2 * encoded[0].size))])
     for at, byte in data.draw(st.lists(st.tuples(st.integers(0, 40), st.integers(0, 255)))):
@@ -298,7 +304,7 @@ def share_in_factors(c: Cluster) -> float:
         (1.5, {}, False),
         (30, {}, False),
         (30, {"limits": replace(LIMITS, bandwidth=0.05 * VALUES / 8), "near": True}, True),
-        (0.05, {"limits": replace(LIMITS, costs=Costs(factors_s=20 / VALUES))}, False),
+        (0.05, {"limits": replace(LIMITS, costs=WorkCosts(factors_s=20 / VALUES))}, False),
         (0.1, {"schedule": lambda view: ((k, 1 - view.worker) for k in count(1, 30))}, False),
         (0.1, {"dynamics": Acid()}, False),
     ],
@@ -395,7 +401,7 @@ def test_any_values_on_a_grid_arrive_unchanged(
     steps = 2.0 ** random.integers(-9, 0, size)
     z = random.normal(size=size) if has_z else np.zeros(1)
     values = np.rint(z / steps + random.uniform(-1, 1, size) * 2.0**bits) * steps
-    grid = rounding.Grid(z, steps)
+    grid = rounding.RoundingGrid(z, steps)
     payload = np.frombuffer(rounding._pack(grid.numbers_of(values)), np.uint8)
     numbers = rounding._unpack(payload, size)
     assert numbers is not None
@@ -420,15 +426,15 @@ def all_to_all(n: int, steps: int, bits: float, **options: Any) -> Cluster:
 @pytest.mark.parametrize(
     ("bits", "costs", "has_factors"),
     [
-        (0.3, Costs(), True),
-        (0.3, Costs(factors_s=20 / VALUES), False),
-        (1.5, Costs(), False),
-        (30, Costs(), False),
+        (0.3, WorkCosts(), True),
+        (0.3, WorkCosts(factors_s=20 / VALUES), False),
+        (1.5, WorkCosts(), False),
+        (30, WorkCosts(), False),
     ],
     ids=["slow", "slow processor", "one bit", "fast"],
 )
 def test_the_default_chooses_factors_as_gossip_does(
-    bits: float, costs: Costs, has_factors: bool
+    bits: float, costs: WorkCosts, has_factors: bool
 ) -> None:
     limits = replace(LIMITS, chunk=2048, dense_from=0, costs=costs)
     c = all_to_all(2, 60, bits, limits=limits).run(60)

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent import testing
-from decent.dynamics import Acid, Gossip
+from decent.dynamics import Acid, PlainGossip
 from decent.observe.audit.balance import audit
 from decent.observe.audit.render import summarise
 from decent.schedule import Poisson, stream
@@ -19,7 +19,7 @@ from decent.testing import Cluster, Limits, Network, StepClock, cluster
 from decent.topology import Link, Topology, family
 from decent.worker import Worker
 from decent.worker.codes import codecs
-from decent.worker.costs import Costs
+from decent.worker.costs import WorkCosts
 from decent.worker.gossip.exchanges import EdgeGossip
 from decent.worker.ledger.entries import Entry
 from decent.worker.slots import Array
@@ -52,7 +52,7 @@ def gossip(topology: Topology, steps: int, code: str = "dense", **options: Any) 
     options.setdefault("learner", learn)
     return cluster(
         topology,
-        options.pop("dynamics", Gossip()),
+        options.pop("dynamics", PlainGossip()),
         options.pop("schedule", Poisson()),
         initial=options.pop("initial", first).astype(dtype),
         steps=steps,
@@ -151,7 +151,7 @@ def test_the_merge_has_every_step_once_whatever_the_network_does(
 
 @pytest.mark.long(unless=["plain-dense"])
 @pytest.mark.parametrize("code", CODES)
-@pytest.mark.parametrize("dynamics", [Gossip(), Acid()], ids=["plain", "a2cid2"])
+@pytest.mark.parametrize("dynamics", [PlainGossip(), Acid()], ids=["plain", "a2cid2"])
 def test_the_models_stay_together_and_the_ledgers_agree(code: str, dynamics: Any) -> None:
     ledgers: dict[int, list[Entry]] = {}
     c = gossip(family("circulant", 8), 24, code, dynamics=dynamics, ledgers=ledgers).run(200)
@@ -265,7 +265,7 @@ def test_a_slow_processor_slows_only_its_own_edges() -> None:
     c = gossip(family("ring", 4, rate=2), 40, **LARGE)
     seconds = 2 / LARGE["values"]  # for a whole exchange, at each half
     context = c.workers[0].context
-    context.limits = replace(context.limits, costs=Costs(send_s=seconds, receive_s=seconds))
+    context.limits = replace(context.limits, costs=WorkCosts(send_s=seconds, receive_s=seconds))
     c.run(40)
     assert rounds(c, 0, 1) + rounds(c, 0, 3) == pytest.approx(10, abs=3)
     assert rounds(c, 1, 2) > 25

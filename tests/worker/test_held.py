@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.schedule import Continuous
 from decent.testing import Network, Pace, cluster
 from decent.topology import Link, family
@@ -34,7 +34,7 @@ def steps_behind(n: int, delay_steps: float) -> float:
     topology = family("complete", n)
     c = cluster(
         topology,
-        Gossip(),
+        PlainGossip(),
         Continuous(),
         network=Network(topology, Link(delay_steps * STEP_S)),
         clock=StepClock,

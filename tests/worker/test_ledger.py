@@ -7,13 +7,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.dynamics import Acid, Array, Dadao, Gossip
+from decent.dynamics import Acid, Array, Dadao, PlainGossip
 from decent.observe.audit.balance import audit
 from decent.schedule import Never, Poisson
 from decent.testing import Cluster, Network
 from decent.topology import family
 from decent.worker import Driver, Ledger, RunSettings, Worker
-from decent.worker.ledger.entries import Balance, Closed, Entry, Exchange, Merge, Opened
+from decent.worker.ledger.entries import Balance, Closed, Entry, ExchangeEntry, MergeEntry, Opened
 from decent.worker.ledger.probes import PROBES, WIDTH, RandomProjections, StepMeter, audited_chunks
 
 from .common import examples
@@ -120,10 +120,10 @@ def test_entries_are_few_and_have_what_the_audit_needs() -> None:
     events = [type(line) for line in lines]
     stats = workers[0].context.stats
     assert events[0] is Opened
-    assert events[-3:] == [Balance, Merge, Closed]
-    assert events.count(Exchange) == stats.completed + stats.answered
+    assert events[-3:] == [Balance, MergeEntry, Closed]
+    assert events.count(ExchangeEntry) == stats.completed + stats.answered
     assert [line.step for line in lines if isinstance(line, Balance)] == [10, 20, 30, 40, 40]
-    exchange = next(line for line in lines if isinstance(line, Exchange))
+    exchange = next(line for line in lines if isinstance(line, ExchangeEntry))
     assert exchange.chunks == [0]
     assert np.shape(exchange.moved) == (1, PROBES)
     assert len(exchange.mix) == 6
@@ -138,7 +138,7 @@ def test_small_steps_balance_long_after_a_huge_one_was_undone(factor: float) -> 
     start = rng.normal(size=(1, 50)).astype(np.float32)
     graph = family("line", 2)
     driver = Driver(ledger=Ledger(lines.append, 0, every=10))
-    worker = Worker(0, graph, Gossip(), Never(), start.copy(), RunSettings(steps=50), driver)
+    worker = Worker(0, graph, PlainGossip(), Never(), start.copy(), RunSettings(steps=50), driver)
     worker.start(0.0)
     for step in range(1, 51):
         with worker.measured_step():

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.dynamics import Acid, Diloco, Gossip
+from decent.dynamics import Acid, Diloco, PlainGossip
 from decent.observe.audit.balance import audit
 from decent.schedule import Everyone, Poisson
 from decent.testing import Limits, Network, Pace, cluster, cut, fault_scripts, graphs, kill, rejoin
@@ -33,7 +33,7 @@ def taken(c: Any) -> list[int]:
     return [worker.context.stats.means for worker in c.workers.values()]
 
 
-@pytest.mark.parametrize("dynamics", [Gossip(), Acid()])
+@pytest.mark.parametrize("dynamics", [PlainGossip(), Acid()])
 def test_without_steps_one_mean_is_enough(dynamics: Any) -> None:
     c = cluster(family("complete", 5), dynamics, Everyone(3.0), 7, merge=False)
     start = c.total()
@@ -52,7 +52,7 @@ def test_rounding_changes_neither_the_sum_nor_the_agreement(codec: str, name: st
     ledgers: Ledgers = {}
     graph = family(name, 5)
     c = cluster(
-        graph, Gossip(), Everyone(3.0), 600, merge=False, limits=Limits(chunk=100),
+        graph, PlainGossip(), Everyone(3.0), 600, merge=False, limits=Limits(chunk=100),
         codec=codecs.get(codec), ledgers=ledgers,
     )  # fmt: skip
     start = c.total()
@@ -75,7 +75,7 @@ def test_slow_links_get_8_bits(latency_s: float, value_bytes: int, settled_s: fl
     graph = family("complete", 3)
     limits = Limits(chunk=1000, beat_s=4.0, silent_s=20.0, dead_s=60.0)
     c = cluster(
-        graph, Gossip(), Everyone(3.0), 4000, merge=False, limits=limits,
+        graph, PlainGossip(), Everyone(3.0), 4000, merge=False, limits=limits,
         codec=codecs.get("int8"), network=Network(graph, Link(latency_s)),
     )  # fmt: skip
     counts = []
@@ -185,7 +185,7 @@ def test_training_continues_during_a_mean() -> None:
     ledgers: Ledgers = {}
     paces = [Pace(1.0)] * 5 + [Pace(2.0)]
     c = cluster(
-        RING, Gossip(), Everyone(5.0, Poisson()), 4, steps=60, learner=learner(0), paces=paces,
+        RING, PlainGossip(), Everyone(5.0, Poisson()), 4, steps=60, learner=learner(0), paces=paces,
         network=Network(RING, Link(0.5)), ledgers=ledgers,
     )  # fmt: skip
     c.run(60.5)
@@ -202,7 +202,7 @@ def test_training_continues_during_a_mean() -> None:
 
 def test_a_slow_worker_does_not_delay_the_others() -> None:
     paces = [Pace(1.0)] * 5 + [Pace(7.0)]
-    c = cluster(RING, Gossip(), Everyone(5.0), 4, steps=60, learner=learner(0), paces=paces)
+    c = cluster(RING, PlainGossip(), Everyone(5.0), 4, steps=60, learner=learner(0), paces=paces)
     c.run(60.5)
     assert [worker.context.clock.steps for worker in c.workers.values()] == [60] * 5 + [8]
     assert taken(c) == [12] * 6
@@ -214,7 +214,7 @@ def test_all_workers_send_about_as_much(family_name: str) -> None:
     """With one tree, its root would send the mean to all workers."""
     graph = family(family_name, 8)
     limits = Limits(chunk=4)
-    c = cluster(graph, Gossip(), Everyone(5.0), 256, merge=False, limits=limits)
+    c = cluster(graph, PlainGossip(), Everyone(5.0), 256, merge=False, limits=limits)
     c.run(9.0)
     assert taken(c) == [1] * 8
     models = [worker.context.stats.bytes_sent / (8 * 256) for worker in c.workers.values()]
@@ -240,7 +240,7 @@ def test_the_outer_step_follows_the_mean() -> None:
 
 def test_a_dead_worker_is_left_out_of_the_mean() -> None:
     c = cluster(
-        RING, Gossip(), Everyone(5.0), 4, steps=40, learner=learner(0), limits=QUICK,
+        RING, PlainGossip(), Everyone(5.0), 4, steps=40, learner=learner(0), limits=QUICK,
         faults=[kill(2, 9.0), kill(4, 10.2)],
     )  # fmt: skip
     c.run(200.0)
@@ -251,7 +251,7 @@ def test_a_dead_worker_is_left_out_of_the_mean() -> None:
 
 def test_a_restarted_worker_takes_part_in_later_means() -> None:
     c = cluster(
-        RING, Gossip(), Everyone(5.0), 4, steps=60, learner=learner(0), limits=QUICK,
+        RING, PlainGossip(), Everyone(5.0), 4, steps=60, learner=learner(0), limits=QUICK,
         network=Network(RING, Link(0.3)), faults=[kill(2, 9.0), rejoin(2, 22.5)],
     )  # fmt: skip
     c.run(300.0)
@@ -263,7 +263,7 @@ def test_a_restarted_worker_takes_part_in_later_means() -> None:
 @examples(10)
 @given(
     st.data(),
-    st.sampled_from([Gossip(), Acid(), Diloco()]),
+    st.sampled_from([PlainGossip(), Acid(), Diloco()]),
     st.booleans(),
     st.sampled_from(["exact", "int8"]),
 )
@@ -298,7 +298,8 @@ def test_means_go_on_if_every_worker_has_restarted() -> None:
     pair = family("line", 2)
     faults = [kill(0, 6.0), rejoin(0, 6.5), kill(1, 8.0), rejoin(1, 8.5)]
     c = cluster(
-        pair, Gossip(), Everyone(5.0), 4, steps=60, learner=learner(0), limits=QUICK, faults=faults,
+        pair, PlainGossip(), Everyone(5.0), 4, steps=60, learner=learner(0), limits=QUICK,
+        faults=faults,
     )  # fmt: skip
     c.run(300.0)
     assert c.finished()
@@ -306,7 +307,7 @@ def test_means_go_on_if_every_worker_has_restarted() -> None:
 
 
 def test_a_message_about_a_distant_mean_needs_no_memory() -> None:
-    c = cluster(RING, Gossip(), Everyone(5.0), 4, merge=False)
+    c = cluster(RING, PlainGossip(), Everyone(5.0), 4, merge=False)
     c.run(7.0)
     fields: dict[str, Any] = {"src": 1, "dst": 0, "epoch": 0, "cut": 0, "dead": ()}
     for ahead in (1 << 49, 1 << 51):
@@ -316,7 +317,7 @@ def test_a_message_about_a_distant_mean_needs_no_memory() -> None:
 
 def test_a_cut_edge_does_not_block_a_mean() -> None:
     c = cluster(
-        RING, Gossip(), Everyone(5.0), 4, steps=60, learner=learner(0), limits=QUICK,
+        RING, PlainGossip(), Everyone(5.0), 4, steps=60, learner=learner(0), limits=QUICK,
         faults=[cut(0, 1, 3.0, 20.0)],
     )  # fmt: skip
     c.run(300.0)

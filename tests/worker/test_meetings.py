@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from decent import testing
-from decent.dynamics import Diloco, Gossip
+from decent.dynamics import Diloco, PlainGossip
 from decent.schedule import Everyone, Never, Poisson
 from decent.testing import Cluster, Network, StepClock, cluster
 from decent.topology import Link, family
@@ -19,11 +19,11 @@ from decent.worker.wire.messages import Part, Training
 from .test_gossip import LIMITS, STEP, VALUES, learn, models
 
 METHODS = {
-    "gossip": (Gossip(), Poisson(), "sign"),
-    "once": (Gossip(), Poisson(), "exact"),
-    "local-sgd": (Gossip(), Everyone(3), "int8"),
+    "gossip": (PlainGossip(), Poisson(), "sign"),
+    "once": (PlainGossip(), Poisson(), "exact"),
+    "local-sgd": (PlainGossip(), Everyone(3), "int8"),
     "diloco": (Diloco(), Everyone(3), "int8"),
-    "never": (Gossip(), Never(), "exact"),
+    "never": (PlainGossip(), Never(), "exact"),
 }
 GRAPH = family("circulant", 7, rate=0.3)
 

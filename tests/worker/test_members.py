@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent import testing
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.observe.audit.balance import audit
 from decent.observe.audit.render import summarise
 from decent.schedule import Everyone, Poisson
@@ -131,7 +131,7 @@ def test_the_graphs_of_other_methods_heal_too(graph: str, schedule: Any) -> None
     ledgers: dict[int, Any] = {}
     c = testing.cluster(
         family(graph, 9),
-        Gossip(),
+        PlainGossip(),
         schedule,
         steps=80,
         limits=LIMITS,

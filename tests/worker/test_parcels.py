@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.schedule import Never
 from decent.testing import Cluster, Limits, Network, cluster
 from decent.topology import Link, family
@@ -22,7 +22,7 @@ def connected(n: int, network: Mapping[str, float] = {}, **limits: float) -> Clu
     given = {"chunk": 10, "window": 4, "dead_s": 1e9, "silent_s": 1e9} | limits
     made = cluster(
         graph,
-        Gossip(),
+        PlainGossip(),
         Never(),
         network=Network(graph, Link(0.05, jitter=0.5), seed=1, **network),
         limits=Limits(**given),

@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 
 from decent.worker.parts.chooser import PartChooser, TimedStep
 from decent.worker.parts.planner import balance
-from decent.worker.parts.positions import PeerProgress
-from decent.worker.parts.slices import Grid
-from decent.worker.wire.messages import Claim, Division, Offer, Pace, Part, PartStage
+from decent.worker.parts.positions import PeerPosition
+from decent.worker.parts.slices import PartSizes
+from decent.worker.wire.messages import Claim, Division, Offer, Part, PartStage, StepCost
 
 from .generated_machines import Machine, Run, compare
 
-PACES = st.builds(Pace, st.integers(0, 1000), st.integers(1, 1000))
+PACES = st.builds(StepCost, st.integers(0, 1000), st.integers(1, 1000))
 OFFERS = st.builds(Offer, most=st.integers(0, 16), pace=PACES)
 
 
@@ -27,7 +27,7 @@ def sizes(run: Run, worker: int) -> list[int]:
 
 @given(st.lists(OFFERS, min_size=1, max_size=2), PACES, st.sampled_from([2, 4]))
 def test_no_division_is_faster_than_the_balanced_one(
-    others: list[Offer], pace: Pace, least: int
+    others: list[Offer], pace: StepCost, least: int
 ) -> None:
     offers = [*others, Offer(pace=pace)]
 
@@ -36,14 +36,14 @@ def test_no_division_is_faster_than_the_balanced_one(
 
     allowed = ([0, *range(least, (each.most or 16) + 1, 2)] for each in offers)
     divisions = [dict(enumerate(each)) for each in product(*allowed) if sum(each) == 16]
-    found = balance(Grid(16, least, 2), dict(enumerate(offers)))
+    found = balance(PartSizes(16, least, 2), dict(enumerate(offers)))
     assert dict.fromkeys(range(len(offers)), 0) | found in divisions
     assert step_s(found) == min(map(step_s, divisions))
 
 
 @given(st.lists(st.integers(1, 20), min_size=1, max_size=5), st.sampled_from([1, 2, 8]), st.data())
 def test_slices_cover_each_batch(units: list[int], unit: int, data: st.DataObject) -> None:
-    grid = Grid(unit * sum(units), unit, unit)
+    grid = PartSizes(unit * sum(units), unit, unit)
     cuts = [grid.cut(unit * sum(units[:k]), unit * each, 0) for k, each in enumerate(units)]
     full = [range(grid.items)[each.to_indices(grid.items)] for each in cuts]
     assert [*map(len, full)] == [unit * each for each in units]
@@ -54,7 +54,7 @@ def test_slices_cover_each_batch(units: list[int], unit: int, data: st.DataObjec
 
 
 def test_accumulated_batches_are_taken_in_turns() -> None:
-    grid = Grid.of_batches(3)
+    grid = PartSizes.of_batches(3)
     half = grid.items / 2
     parts = [
         [range(3)[grid.cut(start, half, step).to_indices(3)] for start in (0, half)]
@@ -137,17 +137,17 @@ REPORTS = st.builds(
         COUNTS,
         COUNTS,
         LISTS,
-        st.none() | st.builds(Pace, *[COUNTS] * 5),
+        st.none() | st.builds(StepCost, *[COUNTS] * 5),
     ),
     version=COUNTS,
     divisions=st.lists(st.builds(Division, COUNTS, LISTS), max_size=2).map(tuple),
 )
 
 
-@given(st.lists(st.dictionaries(st.sampled_from([0, 2]), st.builds(PeerProgress, COUNTS, REPORTS))))
-def test_no_report_gives_an_empty_batch(heard: list[dict[int, PeerProgress]]) -> None:
+@given(st.lists(st.dictionaries(st.sampled_from([0, 2]), st.builds(PeerPosition, COUNTS, REPORTS))))
+def test_no_report_gives_an_empty_batch(heard: list[dict[int, PeerPosition]]) -> None:
     chooser = PartChooser(1, 1, 0, 0.1, Offer())
-    chooser.divide(Grid(16, 2, 2), 0.0)
+    chooser.divide(PartSizes(16, 2, 2), 0.0)
     for step, peers in enumerate(heard):
         chooser.hear(peers, step)
         chooser.must_wait(step)
@@ -163,34 +163,34 @@ def test_a_peer_that_is_about_to_reach_the_checkpoint_keeps_its_part(
 ) -> None:
     chooser = PartChooser(1, 1, 99, 0.1, Offer())
     chooser.skips_to = 100
-    chooser.hear({0: PeerProgress(0, Part(1.0))}, 0.0)
-    chooser.divide(Grid(16, 2, 2), 0.0)
+    chooser.hear({0: PeerPosition(0, Part(1.0))}, 0.0)
+    chooser.divide(PartSizes(16, 2, 2), 0.0)
     chooser.on_step(TimedStep(0.0, 0.1), 0.0)
-    chooser.hear({0: PeerProgress(peer_step, Part(0.0, stage=PartStage.CATCHING_UP))}, 0.0)
+    chooser.hear({0: PeerPosition(peer_step, Part(0.0, stage=PartStage.CATCHING_UP))}, 0.0)
     assert chooser.share_at(100) == share
 
 
 def test_a_worker_whose_first_step_was_far_too_slow_is_not_tried() -> None:
     chooser = PartChooser(0, 0, 0, 4.0, Offer())
     for step in range(20):
-        offer = Offer(pace=Pace(0, 4 * 10**6) if step > 2 else None)
-        peers = {k: PeerProgress(step, Part(first_s=4.0, offer=offer)) for k in range(1, 7)}
-        chooser.hear(peers | {7: PeerProgress(step, Part(first_s=400.0))}, step)
+        offer = Offer(pace=StepCost(0, 4 * 10**6) if step > 2 else None)
+        peers = {k: PeerPosition(step, Part(first_s=4.0, offer=offer)) for k in range(1, 7)}
+        chooser.hear(peers | {7: PeerPosition(step, Part(first_s=400.0))}, step)
         if not step:
-            chooser.divide(Grid(256, 2, 2), 0.0)
+            chooser.divide(PartSizes(256, 2, 2), 0.0)
         assert chooser.latest_sizes.keys() == {*range(7)}
         chooser.on_step(TimedStep(chooser.share_at(step), 4 * chooser.share_at(step)), step)
 
 
 @pytest.mark.parametrize("arrives_at", range(200, 208))
 def test_a_newcomer_has_a_part_two_steps_after_it_was_heard(arrives_at: int) -> None:
-    grid = Grid.of_samples(64, 1, 2)
+    grid = PartSizes.of_samples(64, 1, 2)
     chooser = PartChooser(0, 0, 0, 1.0, Offer())
     chooser.divide(grid, 0.0)
     for step in range(arrives_at):
         chooser.hear({}, step)
         chooser.on_step(TimedStep(1.0, 1.0), step + 1)
     ready = Part(0.0, stage=PartStage.DIVIDING, offer=Offer(items=grid.items))
-    chooser.hear({1: PeerProgress(arrives_at, ready)}, arrives_at)
+    chooser.hear({1: PeerPosition(arrives_at, ready)}, arrives_at)
     assert chooser.sizes_at(arrives_at + 1) == (64,)
     assert chooser.sizes_at(arrives_at + 2) == (32, 32)

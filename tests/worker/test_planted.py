@@ -8,12 +8,12 @@ from typing import Any
 import numpy as np
 import pytest
 
-from decent.dynamics import Acid, Dadao, Dynamics, Gossip
+from decent.dynamics import Acid, Dadao, Dynamics, PlainGossip
 from decent.observe.audit.balance import AuditReport, Finding, audit
 from decent.schedule import Poisson
 from decent.testing import Limits, Network, cluster
 from decent.topology import Link
-from decent.worker.ledger.entries import Merge
+from decent.worker.ledger.entries import MergeEntry
 from decent.worker.peers.peer import Peer
 from decent.worker.slots import Slots
 
@@ -168,7 +168,7 @@ def test_what_was_entered_and_not_done_is_named(
     times: int, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The ledger has an exchange that was applied to the rows never, or twice."""
-    planted = Planted(Gossip())
+    planted = Planted(PlainGossip())
     right = Slots.add
 
     def wrong(slots: Slots, chunk: int, *given: Any) -> float | None:
@@ -190,7 +190,7 @@ def test_what_was_entered_and_not_done_is_named(
 
 
 def test_a_change_without_an_exchange_is_found() -> None:
-    planted = Planted(Gossip())
+    planted = Planted(PlainGossip())
 
     def act() -> None:
         slots = planted.cluster.workers[2].slots
@@ -216,11 +216,11 @@ def test_a_wrong_drift_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_merge_that_is_not_the_mean_is_found() -> None:
-    planted = Planted(Gossip())
+    planted = Planted(PlainGossip())
     planted.struck["s"] = 0.0
     planted.cluster.run(200.0)
     lines = as_written(planted.ledgers)
-    [merge] = [line for line in lines[2] if isinstance(line, Merge)]
+    [merge] = [line for line in lines[2] if isinstance(line, MergeEntry)]
     merge.after[0] += 1e-3
     [finding] = audit(lines).findings
     assert finding.workers == [2]

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.schedule import Never, Poisson
 from decent.testing import Limits, Network, cluster, cut
 from decent.topology import Link, family
@@ -52,7 +52,7 @@ def test_a_slow_link_stays_alive_during_a_chunk() -> None:
     trace: list[dict[str, Any]] = []
     graph = family("line", 2, rate=0.05)
     c = cluster(
-        graph, Gossip(), Poisson(), 2000, trace=trace, merge=False,
+        graph, PlainGossip(), Poisson(), 2000, trace=trace, merge=False,
         network=Network(graph, Link(0.1, 8 * 1000.0)), limits=Limits(chunk=1000),
     )  # fmt: skip
     c.run(600.0)
@@ -66,7 +66,7 @@ def test_a_slow_link_stays_alive_during_a_chunk() -> None:
 def test_a_silent_edge_is_suspended_and_used_again() -> None:
     trace: list[dict[str, Any]] = []
     c = cluster(
-        LINE, Gossip(), Never(), trace=trace, merge=False, network=Network(LINE, Link(0.05)),
+        LINE, PlainGossip(), Never(), trace=trace, merge=False, network=Network(LINE, Link(0.05)),
         faults=[cut(0, 1, 5.0, 6.0)],
     )  # fmt: skip
     c.run(10.0)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.dynamics import Acid, Array, Gossip
+from decent.dynamics import Acid, Array, PlainGossip
 from decent.errors import DeclaredDead, RuntimeFault
 from decent.schedule import Never, Poisson, stream
 from decent.testing import (
@@ -44,7 +44,7 @@ def no_step(worker: Worker) -> None:
 def merged(graph: Topology, start: Array | None = None, steps: int = 3, **options: Any) -> Cluster:
     """Return workers that do not train or exchange anything before the merge."""
     options = {"learner": no_step, "limits": MORTAL, **options}
-    return cluster(graph, Gossip(), Never(), initial=start, steps=steps, **options)
+    return cluster(graph, PlainGossip(), Never(), initial=start, steps=steps, **options)
 
 
 def initial(topology: Topology, values: int, seed: int) -> Array:
@@ -93,7 +93,7 @@ def test_no_exchange_is_open_when_the_merge_begins(
     start = initial(graph, values, seed)
     c = cluster(
         graph,
-        Gossip(),
+        PlainGossip(),
         Poisson(),
         initial=start,
         steps=6,
@@ -297,7 +297,7 @@ def test_a_worker_declared_dead_fails() -> None:
 def test_a_worker_that_slept_does_not_declare_the_others_dead() -> None:
     c = cluster(
         family("ring", 4),
-        Gossip(),
+        PlainGossip(),
         Poisson(),
         merge=False,
         faults=[pause(1, 2.0, 10.0)],

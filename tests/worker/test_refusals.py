@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.errors import PeerRefused
 from decent.schedule import Never, Poisson
 from decent.simulation.cluster import Fault
@@ -23,7 +23,7 @@ LIMITS = Limits(chunk=4, start_s=10.0, alone=True)
 def worker(me: int) -> tuple[Worker, list[dict[str, Any]]]:
     trace: list[dict[str, Any]] = []
     made = Worker(
-        me, RING, Gossip(), Never(), np.zeros((1, 4)), RunSettings(limits=LIMITS),
+        me, RING, PlainGossip(), Never(), np.zeros((1, 4)), RunSettings(limits=LIMITS),
         Driver(clock=UniformClock(), record=trace.append),
     )  # fmt: skip
     made.start(0.0)
@@ -127,7 +127,7 @@ def test_forged_refusals_do_not_stop_a_run() -> None:
 
     faults = [Fault(at_s, "forged refusals", forge) for at_s in (3.0, 7.0, 12.0)]
     initial = np.arange(16.0).reshape(4, 4)
-    run = cluster(RING, Gossip(), Poisson(), initial=initial, faults=faults, seed=1)
+    run = cluster(RING, PlainGossip(), Poisson(), initial=initial, faults=faults, seed=1)
     run.run(until_s=20.0)
     assert run.alive == [0, 1, 2, 3]
     np.testing.assert_allclose(run.total(), 4 * initial.mean(0)[None], rtol=1e-12)

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decent.dynamics import Acid, Dadao, Dynamics, Gossip, System
+from decent.dynamics import Acid, Dadao, Dynamics, PlainGossip, System
 from decent.errors import DynamicsError
 from decent.schedule import Poisson
 from decent.testing import Limits, Pace, cluster
@@ -34,7 +34,7 @@ def test_drift_comes_to_rest_at_what_it_conserves(chi_1: float, share: float) ->
 
 
 @pytest.mark.parametrize(
-    ("dynamics", "rests"), [(Gossip(), True), (Acid(), True), (Dadao(mu=0.1, L=1.0), False)]
+    ("dynamics", "rests"), [(PlainGossip(), True), (Acid(), True), (Dadao(mu=0.1, L=1.0), False)]
 )
 def test_a_drift_without_a_limit_is_refused(dynamics: Dynamics, rests: bool) -> None:
     system = dynamics.system(2.0, 1.0)

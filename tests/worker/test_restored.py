@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.schedule import Continuous
 from decent.testing import Network, StepClock, cluster
 from decent.topology import Link, family
@@ -30,7 +30,7 @@ def test_all_go_on_from_the_restored_model(averaging: str, late_s: float) -> Non
         c = gossip(graph, 24, **options)
     else:
         options |= {"initial": np.tile(saved, (3, 1)), "limits": LIMITS, "clock": StepClock}
-        c = cluster(graph, Gossip(), Continuous(), steps=24, **options)
+        c = cluster(graph, PlainGossip(), Continuous(), steps=24, **options)
     c.run(
         until=lambda c: all(each.context.clock.steps >= 8 for each in c.workers.values()),
         until_s=20,

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.dynamics import Acid, Gossip
+from decent.dynamics import Acid, PlainGossip
 from decent.errors import RuntimeFault
 from decent.observe.audit.balance import audit
 from decent.schedule import Never, Poisson
@@ -102,7 +102,7 @@ def test_a_worker_that_slept_too_long_is_accepted_again() -> None:
 def test_a_worker_is_not_accepted_after_a_merge_began_without_it() -> None:
     """Two different models must not both count as the result of all workers."""
     ledgers: Ledgers = {}
-    c = run([pause(2, 6, 60)], Gossip(), ledgers, steps=20).run(300.0)
+    c = run([pause(2, 6, 60)], PlainGossip(), ledgers, steps=20).run(300.0)
     assert c.merges[0].among == (0, 1, 3)
     assert "declared dead" in c.down[2] or "merged without" in c.down[2]
     balanced(c, ledgers)
@@ -114,7 +114,7 @@ def hello(c: Cluster, src: int, dst: int, epoch: int) -> Packet:
 
 
 def test_a_worker_that_has_left_returns_only_with_a_new_epoch() -> None:
-    c = run([], Gossip(), {}, merge=False)
+    c = run([], PlainGossip(), {}, merge=False)
     c.run(5.0)
     one = c.workers[1]
     one.receive(Packet(m.Gone(0, 1, 0, reason="it stops")), c.now_s)
@@ -203,7 +203,7 @@ def test_a_download_changes_nothing_at_the_neighbour() -> None:
 @pytest.mark.parametrize("lost", [(0, 1), (1, 2), (0, 1, 2), (0, 1, 3)])
 def test_workers_download_only_from_a_neighbour_with_parameters(lost: tuple[int, ...]) -> None:
     """A worker without parameters sends none, so another neighbour is asked."""
-    c = cluster(RING, Gossip(), Never(), 7, limits=QUICK, merge=False)
+    c = cluster(RING, PlainGossip(), Never(), 7, limits=QUICK, merge=False)
     c.run(2.0)
     for me in lost:
         c.rejoin(me)
@@ -217,7 +217,7 @@ def test_workers_download_only_from_a_neighbour_with_parameters(lost: tuple[int,
 
 def test_a_download_without_a_source_fails() -> None:
     faults = [kill(me, 5.0) for me in (0, 1, 2)] + [rejoin(1, 6.0)]
-    c = run(faults, Gossip(), {}, every=0).run(60.0)
+    c = run(faults, PlainGossip(), {}, every=0).run(60.0)
     assert "no neighbour" in c.down[1]
     assert isinstance(c.workers[1].context.fatal, RuntimeFault)
 

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.dynamics import Diloco, Gossip
+from decent.dynamics import Diloco, PlainGossip
 from decent.observe.audit.balance import audit
 from decent.schedule import Everyone
 from decent.testing import Cluster, Limits, Network, Pace, cluster, kill, pause, rejoin, resume
@@ -109,7 +109,7 @@ def test_values_that_are_not_finite_end_only_their_worker(value: float, n: int, 
 @examples(10)
 @given(
     st.sampled_from([(2, "complete"), (3, "complete"), (5, "ring")]),
-    st.sampled_from([DEFAULT, Gossip()]),
+    st.sampled_from([DEFAULT, PlainGossip()]),
     st.sampled_from(["exact", "int8"]),
     st.floats(2, 12),
     st.integers(0, STEPS - 1),
@@ -198,7 +198,7 @@ def test_clip_limits_a_change_that_no_other_worker_shows_to_be_wrong() -> None:
     moved = {}
     for clip in (0.0, 0.1):
         codec = codecs.get("exact", clip=clip)
-        c = train(2, adding(1e3, 1, 5, 5), lambda me, step: 0.0, Gossip(), codec=codec)
+        c = train(2, adding(1e3, 1, 5, 5), lambda me, step: 0.0, PlainGossip(), codec=codec)
         moved[clip] = np.linalg.norm(c.merges[0].result - 2)
     assert moved[0.0] > 1e3
     assert moved[0.1] == pytest.approx(0.1, rel=0.1)
@@ -286,8 +286,8 @@ def test_means_continue_while_a_worker_is_silent() -> None:
 def test_a_worker_that_falls_silent_in_a_mean_changes_no_sum(worker: int, at_s: float) -> None:
     topology = family("complete", 3)
     c = cluster(
-        topology, Gossip(), Everyone(10.0), 8, merge=False, network=Network(topology, Link(0.05)),
-        limits=replace(LIMITS, chunk=2), faults=[pause(worker, at_s, 4.5)],
+        topology, PlainGossip(), Everyone(10.0), 8, merge=False, limits=replace(LIMITS, chunk=2),
+        network=Network(topology, Link(0.05)), faults=[pause(worker, at_s, 4.5)],
     )  # fmt: skip
     start = c.total()
     c.run(19.5)

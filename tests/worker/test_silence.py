@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.schedule import Never
 from decent.testing import Cluster, Fault, Network, cluster, kill, pause
 from decent.topology import Link, family
@@ -21,7 +21,7 @@ def start(trace: Trace, faults: list[Fault], **options: Any) -> Cluster:
     """Return three workers with the default limits, which only send heartbeats."""
     network = Network(THREE, Link(0.01))
     options |= {"network": network, "limits": DEFAULTS, "trace": trace, "faults": faults}
-    return cluster(THREE, Gossip(), Never(), **options)
+    return cluster(THREE, PlainGossip(), Never(), **options)
 
 
 def alarms(trace: Trace) -> Trace:

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from decent.dynamics import Acid, Array, Dadao, Gossip, System
+from decent.dynamics import Acid, Array, Dadao, PlainGossip, System
 from decent.errors import ModelError
 from decent.testing import systems
 from decent.worker.slots import BLOCK, Slots
@@ -142,7 +142,7 @@ def test_another_pace_does_not_change_the_plain_state(method: Acid | Dadao, pace
 
 
 def test_nothing_that_is_not_finite_is_mixed() -> None:
-    slots = Slots(np.ones((1, 4)), Gossip().system(1.0, 1.0), 4)
+    slots = Slots(np.ones((1, 4)), PlainGossip().system(1.0, 1.0), 4)
     for bad in (np.nan, np.inf, 1e200):
         theirs = np.array([1.0, bad, 1.0, 1.0])
         with np.errstate(over="ignore"):
@@ -168,17 +168,17 @@ def test_a_state_of_another_shape_is_refused() -> None:
 @examples(50)
 @given(st.integers(1, 50), st.integers(1, 60))
 def test_chunks_cover_every_value_once(values: int, chunk: int) -> None:
-    slots = Slots(np.zeros((1, values)), replace(Gossip().system(1, 1)), chunk)
+    slots = Slots(np.zeros((1, values)), replace(PlainGossip().system(1, 1)), chunk)
     covered = [i for c in range(slots.chunks) for i in range(values)[slots.slice_of(c)]]
     assert covered == list(range(values))
 
 
-@pytest.mark.parametrize("method", [Gossip(), Acid(), Dadao(0.1, 10.0)])
+@pytest.mark.parametrize("method", [PlainGossip(), Acid(), Dadao(0.1, 10.0)])
 @pytest.mark.parametrize("bad_block", [None, 0, 1, 2])
 @pytest.mark.parametrize("fault", ["not finite", "error"])
 @pytest.mark.parametrize("scale", [0.1, 1e20])
 def test_a_long_chunk_is_mixed_completely_or_not_at_all(
-    method: Gossip | Acid | Dadao, bad_block: int | None, fault: str, scale: float
+    method: PlainGossip | Acid | Dadao, bad_block: int | None, fault: str, scale: float
 ) -> None:
     system = method.system(2.0, 1.0)
     size = 2 * BLOCK + 5

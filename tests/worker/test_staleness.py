@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.schedule import Continuous, Everyone, Never, Poisson
 from decent.testing import Cluster, Fault, Limits, Network, Pace, cluster, cut, pause
 from decent.topology import Link, family
@@ -39,7 +39,7 @@ def make(
     graph = family("complete", n, rate=4.0)
     options = {"paces": [Pace(0.5)], "shares_progress": True} | options
     return cluster(
-        graph, Gossip(), initial=np.ones((n, 8)), steps=STEPS, learner=learner, faults=faults,
+        graph, PlainGossip(), initial=np.ones((n, 8)), steps=STEPS, learner=learner, faults=faults,
         network=Network(graph, Link(0.02)), limits=Limits(chunk=8), clock=StepClock, **options,
     )  # fmt: skip
 

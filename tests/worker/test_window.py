@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.runtime.shared.network_model import HEADER_BYTES
 from decent.schedule import Never
 from decent.testing import Cluster, Limits, Network, cluster
@@ -24,7 +24,7 @@ LIMITS = Limits(chunk=CHUNK)
 def pair(link: Link, chunks: int, limits: Limits = LIMITS, jitter: float = 0.0) -> Cluster:
     network = Network(LINE, link, seed=1, jitter=jitter)
     c = cluster(
-        LINE, Gossip(), Never(), chunks * CHUNK, network=network, limits=limits, merge=False
+        LINE, PlainGossip(), Never(), chunks * CHUNK, network=network, limits=limits, merge=False
     )
     c.run(
         until=lambda c: all(

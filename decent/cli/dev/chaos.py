@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from decent.cli import options
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.system import require_linux
 
 
@@ -105,7 +105,7 @@ def chaos(
     opened = execution.open_run_folder(plan)
     with opened as (folder, record), run.show_live_run(plan, own, folder.path) as show:
 
-        def on_faults(statuses: list[Status], faults: int) -> None:
+        def on_faults(statuses: list[WorkerStatus], faults: int) -> None:
             record(statuses)
             show(statuses, f"{faults} faults")
 

@@ -11,7 +11,7 @@ from rich.table import Table
 
 from decent.observe.console import make_console
 from decent.observe.formatting import ABSENT, format_metric, make_table
-from decent.observe.report.groups import Group
+from decent.observe.report.groups import RunGroup
 from decent.sweep.call import SweepResult
 
 
@@ -27,7 +27,7 @@ def write_results(folder: Path) -> None:
     click.echo(f"figure: {', '.join(map(str, result.figures))}")
 
 
-def results_table(groups: Sequence[Group], metric: str) -> Table:
+def results_table(groups: Sequence[RunGroup], metric: str) -> Table:
     """Return a table with a row for each method and case."""
     tuned = [*dict.fromkeys(key for group in groups for key in group.values)]
     is_real = any(run.total.real_seconds for group in groups for run in group.runs)

@@ -32,7 +32,7 @@ from decent.dev.chaos.faulty_link import FaultyLink
 from decent.dev.chaos.steps import StepCorruption, StepListener, StepNotice
 from decent.errors import RuntimeFault
 from decent.files.journal import Journal
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.launcher.worker_process import ENDED
 from decent.runtime.shared.endpoints import Endpoints
 from decent.topology.edges import Edge
@@ -70,7 +70,7 @@ class FaultInjector:
         }
         self._in_merge: list[tuple[float, PlannedFault]] = []  # with the time at which each is due
         self._silences = OutageLimiter(topology.edges, config.runtime.dead_s)
-        self._statuses: Sequence[Status] = [{} for _ in range(topology.n)]
+        self._statuses: Sequence[WorkerStatus] = [{} for _ in range(topology.n)]
         self._steps: dict[int, StepNotice] = {}  # the latest of each worker
         self._restarting: set[int] = set()
         self._damages: dict[int, PlannedFault] = {}  # the latest fault of each worker's values
@@ -113,7 +113,7 @@ class FaultInjector:
                 self._record_fault(fault, injected=False)
         self._journal.close()
 
-    def watch(self, statuses: Sequence[Status]) -> None:
+    def watch(self, statuses: Sequence[WorkerStatus]) -> None:
         """Note the statuses of the workers. Raises RuntimeFault if a thread has failed."""
         if self._error is not None:
             raise RuntimeFault(f"the fault injector has failed: {self._error!r}") from self._error

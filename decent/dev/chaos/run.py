@@ -25,7 +25,7 @@ from decent.dev.chaos.verdict import LossLimit, judge_run
 from decent.dev.chaos.watchdog import RunStalled, Watchdog, describe_unfinished
 from decent.errors import ConfigError
 from decent.files.copies import live_folder
-from decent.files.records import Outcome, Status
+from decent.files.records import Outcome, WorkerStatus
 from decent.files.writing import write_stored
 from decent.launcher import check_not_simulated, launch
 from decent.observe.summary import find_warnings
@@ -105,7 +105,7 @@ def run_chaos(
     out: Path,
     *,
     loss_within: float | None = None,
-    on_status: Callable[[list[Status], int], None] = lambda statuses, injected: None,
+    on_status: Callable[[list[WorkerStatus], int], None] = lambda statuses, injected: None,
 ) -> dict[str, Any]:
     """Train under injected faults; return the verdict, and write it to `out`/chaos.json.
 
@@ -119,14 +119,14 @@ def run_chaos(
         losses = LossLimit(undisturbed_loss(config), loss_within)
     idle_s = max(MIN_IDLE_S, IDLE * config.runtime.dead_s)
     watchdog = Watchdog(idle_s, 3 * settings.duration_s + 10 * MIN_IDLE_S)
-    latest: list[Status] = []
+    latest: list[WorkerStatus] = []
     outcome: Outcome = {}
     hang = ""
     start_s = time.perf_counter()
 
     with live_folder(out), FaultInjector(faults_for_run(config, settings), config, out) as injector:
 
-        def watch(statuses: list[Status]) -> None:
+        def watch(statuses: list[WorkerStatus]) -> None:
             latest[:] = statuses
             injector.watch(statuses)
             on_status(statuses, len(injector.injected))

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from decent.errors import RuntimeFault
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.files.run_folder import RunFolder
 from decent.launcher.worker_process import ENDED
 from decent.process.failure import last_line
@@ -27,7 +27,7 @@ class Watchdog:
         self._start_s: float | None = None
         self._progress: dict[int, tuple[Any, float]] = {}  # worker → its progress, and since when
 
-    def check(self, statuses: Sequence[Status], now_s: float) -> None:
+    def check(self, statuses: Sequence[WorkerStatus], now_s: float) -> None:
         """Raise RunStalled if these statuses have not changed for too long."""
         if self._start_s is None:
             self._start_s = now_s
@@ -48,7 +48,7 @@ class Watchdog:
             raise RunStalled(f"the run has not ended after {now_s - self._start_s:.0f} s")
 
 
-def describe_unfinished(run: Path, statuses: Sequence[Status]) -> list[str]:
+def describe_unfinished(run: Path, statuses: Sequence[WorkerStatus]) -> list[str]:
     """Return what each worker that has not ended did last, by its status, trace and log."""
     descriptions = []
     for each in statuses:

@@ -45,7 +45,7 @@ Indices = NDArray[np.int64]
 Arrays = Mapping[str, NDArray[Any]]
 
 
-class Member(Strict, frozen=True):
+class ExpertRecord(Strict, frozen=True):
     """An expert of an ensemble to which experts were added, or from which some were removed."""
 
     digest: str
@@ -88,7 +88,7 @@ class ManifestFile(Strict, frozen=True):
     """digest of the text encoder; empty if the models get no captions"""
     files: str = ""
     """digest of the files that the data were read from, if there are any"""
-    members: tuple[Member, ...] = ()
+    members: tuple[ExpertRecord, ...] = ()
     """the experts, if they are no longer those of the partition"""
 
 
@@ -136,7 +136,7 @@ class Manifest(ManifestFile, frozen=True, kw_only=True):
             return []
         return [own.index(name) if name in own else -1 for name in self.names]
 
-    def with_members(self, members: Sequence[Member]) -> dict[str, Any]:
+    def with_members(self, members: Sequence[ExpertRecord]) -> dict[str, Any]:
         """Return the content of manifest.json for other experts. Classes keep their numbers."""
         facts = {name: getattr(self, name) for name in ManifestFile.__struct_fields__}
         new = (name for each in members for name in each.labels)

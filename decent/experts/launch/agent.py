@@ -26,7 +26,7 @@ from decent.experts.folder.partition import open_partition
 from decent.experts.launch import parallel
 from decent.experts.launch.mirror import LocalFiles
 from decent.experts.model.records import COMMON, is_trained
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.files.run_folder import RunFolder
 from decent.files.writing import folder_lock, is_locked, read_json, replacing_atomically
 from decent.launcher import hosts
@@ -45,7 +45,7 @@ class Agent(LocalFiles):
 
     def __init__(self) -> None:
         super().__init__(Path(ENSEMBLE))
-        self._statuses: dict[str, Status] = {}
+        self._statuses: dict[str, WorkerStatus] = {}
         self._listeners = ExitStack()
 
     def version(self) -> str:
@@ -90,7 +90,7 @@ class Agent(LocalFiles):
         has_model = summary.exists() and is_trained(self.folder, COMMON)
         return list(read_json(summary)["merged_among"]) if has_model else []
 
-    def status(self, name: str) -> Status:
+    def status(self, name: str) -> WorkerStatus:
         """Return the status of a training. It is "done" only when its files are complete."""
         return self._statuses[name]
 
@@ -103,7 +103,7 @@ class Agent(LocalFiles):
                 if status["state"] != "done":
                     raise RuntimeFault(status.get("what", "it was interrupted"))
 
-        def show(statuses: list[Status]) -> None:
+        def show(statuses: list[WorkerStatus]) -> None:
             self._show(name, statuses[0])
 
         self._begin(name, work)
@@ -132,7 +132,7 @@ class Agent(LocalFiles):
 
         self._begin(COMMON, work)
 
-    def _show(self, name: str, status: Status) -> None:
+    def _show(self, name: str, status: WorkerStatus) -> None:
         step = status.get("step") or 0
         self._statuses[name] = {"state": "training", "step": step, "loss": status.get("loss")}
 

@@ -33,7 +33,7 @@ from decent.system import files
 
 Train = Callable[[Path, Sequence[str]], object]
 Progress = Callable[[], AbstractContextManager[decoding.Tell]]
-Experts = dict[Path, manifest.Member]
+Experts = dict[Path, manifest.ExpertRecord]
 SETTABLE = ("expert.", "router.", "data.options.")
 
 
@@ -96,7 +96,7 @@ def _changing(folder: Path, key: list[str], without: str = "") -> Iterator[tuple
                 raise
 
 
-def _read_expert(path: Path) -> manifest.Member:
+def _read_expert(path: Path) -> manifest.ExpertRecord:
     """Describe the expert at `path` by the manifest next to it. Raises if it is damaged."""
     divided = manifest.read(path.parent)
     _, record = store.load(path)
@@ -105,10 +105,10 @@ def _read_expert(path: Path) -> manifest.Member:
         return divided.members[k]
     names = divided.class_names if record.classes else ()
     labels = {name: divided.label_counts[k][c] for c, name in enumerate(names)}
-    return manifest.Member(record.digest, divided.digest, k, divided.sizes[k], labels)
+    return manifest.ExpertRecord(record.digest, divided.digest, k, divided.sizes[k], labels)
 
 
-def _read_expert_of_other(folder: Path, path: Path, experts: Experts) -> manifest.Member:
+def _read_expert_of_other(folder: Path, path: Path, experts: Experts) -> manifest.ExpertRecord:
     """Describe the expert at `path`. Raises ModelError unless it fits the ensemble in `folder`."""
     other = store.open_pipeline(path.parent, lazy=True) if (path.parent / LATENT).is_dir() else None
     if other is None or path.name not in map(expert_name, range(len(other.pi))):

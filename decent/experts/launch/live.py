@@ -17,7 +17,7 @@ from typing import Any
 from rich.console import Console
 
 from decent.experts.model.records import COMMON
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.observe.formatting import Row, format_count
 from decent.observe.live import (
     LiveView,
@@ -41,11 +41,11 @@ class TrainingsView(LiveView):
     def _describe(self) -> str:
         return describe_trainings(self._statuses)
 
-    def _row(self, status: Status) -> Row:
+    def _row(self, status: WorkerStatus) -> Row:
         return {"network": status.get("name", ""), **progress_cells(status)}
 
 
-def describe_trainings(statuses: Sequence[Status]) -> str:
+def describe_trainings(statuses: Sequence[WorkerStatus]) -> str:
     """Return one line such as "training: 8 networks, 5 waiting, 1 done, steps 0–4100 of 8000, loss
     0.81"."""
     if not statuses:
@@ -77,7 +77,7 @@ class TrainingSpeedMeter:
         self._rates: dict[Any, float] = {}
         """the latest steps per second of each network, also of those that are done"""
 
-    def __call__(self, statuses: Sequence[Status]) -> str:
+    def __call__(self, statuses: Sequence[WorkerStatus]) -> str:
         """Return the training speed and remaining time, such as "350 steps/s each, 0:01:40 left".
 
         The time includes queued networks, unless they wait for the common model, whose speed says
@@ -103,7 +103,7 @@ class TrainingSpeedMeter:
             return f"{speed}, {format_duration(self._left_s(common))} left for the common model"
         return f"{speed}, {format_duration(self._left_s(statuses))} left"
 
-    def _left_s(self, statuses: Sequence[Status]) -> float:
+    def _left_s(self, statuses: Sequence[WorkerStatus]) -> float:
         """Estimate the seconds until all networks are trained, at the current parallelism."""
         usual = fmean(self._rates.values())
         free_s = []  # when each of the present trainings ends

@@ -31,7 +31,7 @@ from decent.experts.launch.parallel import needs_training, run_folder
 from decent.experts.launch.remote_host import HostLost, RemoteHost
 from decent.experts.model.records import COMMON, ROUTER, SINGLE_MODELS, expert_name
 from decent.experts.training.recipes import training_table
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.files.writing import replacing_atomically, write_atomic
 from decent.inputs import toml
 from decent.inputs.host_list import Host
@@ -58,7 +58,7 @@ class JobOnHosts:
         self,
         folder: Path,
         device: str,
-        on_status: Callable[[list[Status]], object],
+        on_status: Callable[[list[WorkerStatus]], object],
         tell: Callable[[str], None],
         rendezvous: str | None = None,
     ) -> None:
@@ -72,7 +72,7 @@ class JobOnHosts:
         self._lock = threading.Lock()
         settings = self._divided.settings
         self._networks = [*map(expert_name, range(self._divided.manifest.experts)), ROUTER]
-        self._statuses: dict[str, Status] = {
+        self._statuses: dict[str, WorkerStatus] = {
             name: {"name": name, "state": "waiting", "steps": training_table(settings, name).steps}
             for name in ([COMMON] if settings.common_steps else []) + self._networks
             if needs_training(folder, name)
@@ -277,7 +277,7 @@ class JobOnHosts:
                 "\n".join(["these have failed; repeat the command to continue", *failed])
             )
 
-    def _take_turns(self, statuses: list[Status], host: RemoteHost, slot: int) -> None:
+    def _take_turns(self, statuses: list[WorkerStatus], host: RemoteHost, slot: int) -> None:
         """Train waiting networks, and stay while that of another host may come back."""
         while host in self._living and {each["state"] for each in statuses} - {"done", "failed"}:
             with self._lock:

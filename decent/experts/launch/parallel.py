@@ -25,7 +25,7 @@ from decent.experts.folder.store import is_trained
 from decent.experts.launch.training_settings import budget_at_start, check_unchanged, settings_file
 from decent.experts.model.records import BASELINES
 from decent.experts.task import training_config
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.files.run_folder import RunFolder
 from decent.launcher.resume import RunRecord, read_run_file
 from decent.launcher.supervisor import REFRESH_S, launch
@@ -52,10 +52,10 @@ def train(
     names: Sequence[str],
     parallel: int = 1,
     again: bool = False,
-    on_status: Callable[[list[Status]], object] = lambda statuses: None,
+    on_status: Callable[[list[WorkerStatus]], object] = lambda statuses: None,
     device: str = "cpu",
     **options: Any,
-) -> list[Status]:
+) -> list[WorkerStatus]:
     """Train the networks `names` of the ensemble in `folder`, `parallel` at a time.
 
     Skips networks that are trained, unless `again` is set. If `device` lists several devices, the
@@ -111,7 +111,7 @@ class _Training:
             self._options = budget_at_start(folder, name) | self._options
         steps = training_config(folder, name, **self._options).steps
         self._options["steps"] = steps
-        self.status: Status = {"name": name, "state": "waiting", "step": 0, "steps": steps}
+        self.status: WorkerStatus = {"name": name, "state": "waiting", "step": 0, "steps": steps}
         self.interrupted = False
         """set by another thread to stop this training"""
 
@@ -151,11 +151,11 @@ class _Training:
             spans={0: newest},
         )
 
-    def _on_status(self, statuses: list[Status]) -> None:
+    def _on_status(self, statuses: list[WorkerStatus]) -> None:
         if self.interrupted:
             self.interrupted = False
             raise KeyboardInterrupt  # in `launch`, which then stops its worker
         status = statuses[0]
         if status["state"] not in (*STARTING, "dead"):
             known = {key: value for key, value in status.items() if key in COPIED and value}
-            self.status |= cast(Status, known)
+            self.status |= cast(WorkerStatus, known)

@@ -255,7 +255,7 @@ class DiT(nn.Module):
         )
         self.token = None if outputs is None else nn.Parameter(0.02 * torch.randn(width))
         self.conditioning = Conditioning(width, classes, text or 0)
-        self.blocks = nn.ModuleList(Block(width, heads, expansion) for _ in range(depth))
+        self.blocks = nn.ModuleList(DiTBlock(width, heads, expansion) for _ in range(depth))
         self.last = with_zero_weights(nn.Linear(width, 2 * width))
         self.leave = with_zero_weights(nn.Linear(width, outputs or channels * patch**2))
 
@@ -283,7 +283,7 @@ class DiT(nn.Module):
         return whole
 
 
-class Block(nn.Module):
+class DiTBlock(nn.Module):
     """Attention and MLP over tokens [N, T, width], modulated by the condition's vector [N,
     width]."""
 

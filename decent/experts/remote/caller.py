@@ -36,12 +36,12 @@ from decent.experts.model.ensemble import EulerSteps
 from decent.experts.remote import protocol
 from decent.experts.remote.protocol import (
     Answer,
+    CallerHello,
     Caption,
     Captioned,
-    Hello,
-    Message,
-    Missing,
-    Refuse,
+    ExpertMessage,
+    MissingCaptions,
+    Rejection,
     Velocity,
     Welcome,
 )
@@ -50,7 +50,7 @@ from decent.transport.requests import Connection
 RETRY_S = 0.01
 """interval between attempts to send a message that the connection does not take"""
 ABSENT = "does not answer"
-Reply = tuple[Message, dict[str, Tensor]]
+Reply = tuple[ExpertMessage, dict[str, Tensor]]
 Result = TypeVar("Result")
 
 
@@ -87,7 +87,7 @@ class ExpertHost:
         async for problem, is_permanent in self.connection.changes():
             if not problem:
                 # a new connection may not take messages at once
-                await self._send(protocol.encode(Hello()))
+                await self._send(protocol.encode(CallerHello()))
             elif is_permanent or self.problem in ("", ABSENT):  # keep the first reason
                 self._set_problem(problem, is_permanent)
 
@@ -119,7 +119,7 @@ class ExpertHost:
         try:
             async with asyncio.timeout(self._deadline_s):
                 message, tensors = await self._wait_for_reply(seq)
-                if isinstance(message, Missing):
+                if isinstance(message, MissingCaptions):
                     for digest in message.captions:
                         await self._send(encode_caption(seq, captions, digest))
                     await self._send(frames)
@@ -167,14 +167,14 @@ class ExpertHost:
             if not reply.done():
                 reply.set_exception(PeerError(reason))
 
-    def _receive(self, message: Message, tensors: dict[str, Tensor]) -> None:
+    def _receive(self, message: ExpertMessage, tensors: dict[str, Tensor]) -> None:
         reply = self._requests.get(message.seq)
         if reply is not None and not reply.done():
             reply.set_result((message, tensors))
         elif isinstance(message, Welcome):
             problem = self._find_mismatch(dict(message.experts))
             self._set_problem(problem, is_permanent=bool(problem))
-        elif isinstance(message, Refuse) and not message.seq:
+        elif isinstance(message, Rejection) and not message.seq:
             reason = f"refuses the request: {message.reason}"
             if self.problem:
                 self._set_problem(reason, is_permanent=True)
@@ -385,12 +385,12 @@ def encode_caption(seq: int, captions: Mapping[str, Tensor], digest: str) -> lis
     return protocol.encode(Caption(seq), {"caption": caption})
 
 
-def checked_answer(message: Message, tensors: dict[str, Tensor], like: Tensor) -> Tensor:
+def checked_answer(message: ExpertMessage, tensors: dict[str, Tensor], like: Tensor) -> Tensor:
     """Return the velocity of an answer, on the device of `like`.
 
     Raises PeerError unless it has the shape and type of `like` and all values are finite.
     """
-    if isinstance(message, Refuse):
+    if isinstance(message, Rejection):
         raise PeerRefused(f"refuses the request: {message.reason}")
     if not isinstance(message, Answer) or list(tensors) != ["u"]:
         raise ProtocolError(

@@ -54,7 +54,7 @@ Name = Annotated[str, msgspec.Meta(max_length=200)]
 Tensors = Mapping[str, Tensor]
 
 
-class Message(
+class ExpertMessage(
     msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="kind", tag=str.lower
 ):
     """The base of all messages. `seq` is the request's id, or 0 for the connection itself."""
@@ -62,17 +62,17 @@ class Message(
     seq: Count = 0
 
 
-class Hello(Message, tag="hello", frozen=True):
+class CallerHello(ExpertMessage, tag="hello", frozen=True):
     """The first message of a caller, which asks for the served experts."""
 
 
-class Welcome(Message, frozen=True, kw_only=True):
+class Welcome(ExpertMessage, frozen=True, kw_only=True):
     """The served experts, with the digests of their weights."""
 
     experts: Annotated[tuple[tuple[Number, Name], ...], msgspec.Meta(max_length=EXPERTS)]
 
 
-class Velocity(Message, frozen=True, kw_only=True):
+class Velocity(ExpertMessage, frozen=True, kw_only=True):
     """A request that one expert, identified by number and digest, predict a batch's velocities.
 
     With several steps, it asks for the mean velocity over them (`ensemble.EulerSteps`).
@@ -94,28 +94,28 @@ class Captioned(Velocity, frozen=True, kw_only=True):
     captions: Digests
 
 
-class Missing(Message, tag="missing", frozen=True, kw_only=True):
+class MissingCaptions(ExpertMessage, tag="missing", frozen=True, kw_only=True):
     """The server's reply that it lacks some captions: the caller sends them and retries."""
 
     captions: Digests
 
 
-class Caption(Message, frozen=True):
+class Caption(ExpertMessage, frozen=True):
     """A caption that the host has asked for, as the tensor `caption`."""
 
 
-class Answer(Message, tag="answer", frozen=True):
+class Answer(ExpertMessage, tag="answer", frozen=True):
     """The server's reply to a request, with the predicted velocities as the tensor `u`."""
 
 
-class Refuse(Message, tag="refuse", frozen=True, kw_only=True):
+class Rejection(ExpertMessage, tag="refuse", frozen=True, kw_only=True):
     """The server's reply that it rejects a request, with the reason."""
 
     reason: Annotated[str, msgspec.Meta(max_length=2000)]
 
 
 _message = msgspec.msgpack.Decoder(
-    Hello | Welcome | Velocity | Captioned | Missing | Caption | Answer | Refuse
+    CallerHello | Welcome | Velocity | Captioned | MissingCaptions | Caption | Answer | Rejection
 )
 
 
@@ -135,7 +135,7 @@ def caption_digest(caption: Tensor) -> str:
     return xxh3_128_hexdigest(caption.float().contiguous().numpy().data)
 
 
-def encode(message: Message, tensors: Tensors | None = None) -> list[bytes]:
+def encode(message: ExpertMessage, tensors: Tensors | None = None) -> list[bytes]:
     """Return the frames of a message. Tensors are copied."""
     kept = {name: each.detach().cpu().contiguous() for name, each in (tensors or {}).items()}
     payload = save(kept) if kept else b""
@@ -145,7 +145,7 @@ def encode(message: Message, tensors: Tensors | None = None) -> list[bytes]:
     ]
 
 
-def decode(received: Sequence[Any]) -> tuple[Message, dict[str, Tensor]]:
+def decode(received: Sequence[Any]) -> tuple[ExpertMessage, dict[str, Tensor]]:
     """Return the message and its tensors.
 
     Raises ProtocolError for malformed or damaged frames, and PeerRefused for another version.

@@ -38,12 +38,12 @@ from decent.experts.model.flow import AsVelocity, Model
 from decent.experts.remote import protocol
 from decent.experts.remote.protocol import (
     Answer,
+    CallerHello,
     Caption,
     Captioned,
-    Hello,
-    Message,
-    Missing,
-    Refuse,
+    ExpertMessage,
+    MissingCaptions,
+    Rejection,
     Velocity,
     Welcome,
 )
@@ -218,10 +218,10 @@ class Server:
 
     def _receive(self, client: bytes, frames: Frames) -> None:
         """Check a message, and answer it or add it to the client's queue."""
-        message = Message()
+        message = ExpertMessage()
         try:
             message, tensors = protocol.decode(frames)
-            if isinstance(message, Hello):
+            if isinstance(message, CallerHello):
                 served = tuple((k, expert.digest) for k, expert in self.experts.items())
                 self._send(client, Welcome(message.seq, experts=served))
                 return
@@ -250,7 +250,7 @@ class Server:
         try:
             if isinstance(request, Captioned):
                 if missing := self._captions.missing_digests(request.captions):
-                    self._send(client, Missing(request.seq, captions=missing))
+                    self._send(client, MissingCaptions(request.seq, captions=missing))
                     return
                 shape = self.experts[request.expert].caption
                 captions = self._captions.stack_embeddings(request.captions, shape)
@@ -295,16 +295,16 @@ class Server:
         self.counts.forwards += 1
         return answer
 
-    def _refuse_request(self, client: bytes, message: Message, reason: str) -> None:
+    def _refuse_request(self, client: bytes, message: ExpertMessage, reason: str) -> None:
         self._count_refusal(reason)
-        self._send(client, Refuse(message.seq, reason=reason[:500]))
+        self._send(client, Rejection(message.seq, reason=reason[:500]))
 
     def _count_refusal(self, reason: str) -> None:
         self.counts.refused += 1
         self.counts.last_refusal = " ".join(reason.split())[:200]
 
     def _send(
-        self, client: bytes, message: Message, tensors: protocol.Tensors | None = None
+        self, client: bytes, message: ExpertMessage, tensors: protocol.Tensors | None = None
     ) -> None:
         """Send a message now, or as soon as the client accepts it."""
         queue = self.queues.setdefault(client, ClientQueue())

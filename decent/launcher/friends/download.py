@@ -258,7 +258,7 @@ class _DownloadSession:
         except OSError:
             raise _ConnectionLost from None
         connection.settimeout(SILENT_S)
-        self._reader = bulk.Reader(self._records)
+        self._reader = bulk.StreamReader(self._records)
 
     def ask(self, request: list[FileRequest]) -> None:
         try:

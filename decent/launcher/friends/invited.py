@@ -104,7 +104,7 @@ class Participant:
             driver.remove_published_files(out, own.member.workers)
 
             reception = stack.enter_context(closing(JoinRequestHandler(self.network, out)))
-            connection = _Connection(self, config, out, own, reception)
+            connection = _InvitedConnection(self, config, out, own, reception)
             stack.callback(connection.mirror.close, "free")
             if self.offering is not None:
                 stack.callback(self.offering.close)
@@ -133,7 +133,7 @@ class Participant:
         )
 
 
-class _Connection:
+class _InvitedConnection:
     """Connects an inviting or invited machine to the other machines (`MachineConnection`)."""
 
     def __init__(

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from decent.launcher.friends.invitation import SUCCESSOR, InvitationCode
 from decent.launcher.servers import ALL_KNOWN, Place
-from decent.transport.rendezvous_server import RendezvousClient, Request
+from decent.transport.rendezvous_server import RendezvousClient, RendezvousRequest
 from decent.transport.sealing import seal, unseal
 
 
@@ -41,7 +41,9 @@ def _query_redirects(
     code: InvitationCode, server: Place, text: str, since: int
 ) -> list[str] | None:
     location = "inviter" if text else ""
-    request = Request(f"{code.original_run_name}/latest", (), location, text=text, since=since)
+    request = RendezvousRequest(
+        f"{code.original_run_name}/latest", (), location, text=text, since=since
+    )
     with suppress(OSError), closing(RendezvousClient(*server, code.token)) as client:
         response = client.ask(request)
         return None if response is None else response.texts

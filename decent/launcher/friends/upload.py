@@ -88,7 +88,7 @@ class DataFileServer:
             tcp.keep_alive(connection)
             connection.settimeout(SILENT_S)
             records = bulk.EncryptedRecordSocket(connection, self._code.token + self._keys.key)
-            writer = bulk.Writer(records)
+            writer = bulk.StreamWriter(records)
             while True:
                 request = msgspec.msgpack.decode(records.receive(), type=list[FileRequest])
                 if not request:
@@ -97,7 +97,7 @@ class DataFileServer:
                     self._send_file(wanted, writer)
                 writer.flush()
 
-    def _send_file(self, wanted: FileRequest, writer: bulk.Writer) -> None:
+    def _send_file(self, wanted: FileRequest, writer: bulk.StreamWriter) -> None:
         size = self._data.files[wanted.index].size
         source = self._data.sources[wanted.index]
         if not (os.path.isfile(source) and os.path.getsize(source) == size):

@@ -18,7 +18,7 @@ from enum import Enum, auto
 
 from decent.errors import RuntimeFault
 from decent.files.machines import MembershipRecord
-from decent.files.records import Outcome, Status
+from decent.files.records import Outcome, WorkerStatus
 from decent.launcher.machine import choice, places, succession
 from decent.launcher.machine.actions import (
     Action,
@@ -211,7 +211,7 @@ class MachineLifecycle:
     # while they run
 
     def on_statuses(
-        self, statuses: Sequence[Status], exchanged_s: Mapping[int, float], now_s: float
+        self, statuses: Sequence[WorkerStatus], exchanged_s: Mapping[int, float], now_s: float
     ) -> None:
         """Record the local workers' statuses, and when they last exchanged with each peer."""
         self.own.update(statuses, now_s)

@@ -10,7 +10,7 @@ from statistics import fmean, median_high
 from msgspec.structs import replace
 
 from decent.files.machines import ACTIVE, MembershipRecord, ParticipationSpan, State
-from decent.files.records import Outcome, Status
+from decent.files.records import Outcome, WorkerStatus
 from decent.launcher.machine.lineage import trained_steps_at
 from decent.launcher.machine.roster import extend_loss_curve
 from decent.launcher.machine.stored import StoredCheckpoints
@@ -104,7 +104,7 @@ class OwnMachine:
         else:
             member.trained = 0 if may_start_over else None
 
-    def update(self, statuses: Sequence[Status], now_s: float) -> None:
+    def update(self, statuses: Sequence[WorkerStatus], now_s: float) -> None:
         """Update this machine's state, steps, speed and loss from its workers' statuses."""
         member = self.member
         states = {each.get("state") for each in statuses}
@@ -136,7 +136,7 @@ class OwnMachine:
         if member.own_steps > before:
             self._update_speed_and_loss(stepping, now_s)
 
-    def _update_speed_and_loss(self, statuses: Sequence[Status], now_s: float) -> None:
+    def _update_speed_and_loss(self, statuses: Sequence[WorkerStatus], now_s: float) -> None:
         """Update speed and loss. The speed is a median, so pauses for evaluation do not count."""
         member = self.member
         self._losses.append(_mean(each.get("loss") for each in statuses))

@@ -31,7 +31,7 @@ DELIVERY_S = 2.0
 """how long it then stays, because the servers drop the files of a machine that has failed"""
 
 
-class Site(msgspec.Struct):
+class SiteDigests(msgspec.Struct):
     """The digests of a site's labels and tokens, which the launchers compare."""
 
     run: str
@@ -66,7 +66,7 @@ def check_sites(files: RunFolder, run: str, own: Sequence[WorkerProcess], is_lat
     for process in own:
         if process.folder.names.exists():
             names |= read_json(process.folder.names)["names"]
-        site = sites.get(process.worker, Site(run))
+        site = sites.get(process.worker, SiteDigests(run))
         site.is_refused = True
         site.no_batch = "" if is_late else lacking.get(process.worker, "")
         write_stored(process.folder.site, msgspec.to_builtins(site))
@@ -97,11 +97,11 @@ def _wait_for_answers(files: RunFolder, run: str, workers: set[int]) -> None:
     time.sleep(DELIVERY_S)
 
 
-def _read_sites(files: RunFolder, run: str) -> dict[int, Site]:
+def _read_sites(files: RunFolder, run: str) -> dict[int, SiteDigests]:
     sites = {}
     for folder in files.existing_workers():
         with suppress(OSError, msgspec.DecodeError):
-            sites[folder.me] = msgspec.json.decode(folder.site.read_bytes(), type=Site)
+            sites[folder.me] = msgspec.json.decode(folder.site.read_bytes(), type=SiteDigests)
     return {worker: site for worker, site in sorted(sites.items()) if site.run == run}
 
 
@@ -118,7 +118,7 @@ def _why_no_batch(process: WorkerProcess) -> str:
     return why if process.state == "dead" else ""
 
 
-def _differences(sites: Mapping[int, Site]) -> tuple[str, dict[int, dict[str, list[int]]]]:
+def _differences(sites: Mapping[int, SiteDigests]) -> tuple[str, dict[int, dict[str, list[int]]]]:
     """Return a kind of names, and its first rows that differ, with the workers of each digest."""
     for kind in sorted({kind for site in sites.values() for kind in site.digests}):
         rows = defaultdict[int, dict[str, list[int]]](dict)

@@ -35,7 +35,7 @@ from decent.observe.audit.ledgers import (
     build_ledgers,
     largest_magnitude,
 )
-from decent.worker.ledger.entries import Balance, Entry, Mean, Sums, Updates
+from decent.worker.ledger.entries import Balance, Entry, MeanEntry, Sums, Updates
 from decent.worker.ledger.ledger import UPDATES
 from decent.worker.ledger.probes import PROBES
 
@@ -235,7 +235,7 @@ def _check_merges(ledgers: Ledgers) -> Iterator[Finding]:
 
 def _check_averaging_rounds(ledgers: Ledgers) -> Iterator[Finding]:
     """Check that each averaging round left the weighted sum of the models unchanged."""
-    told: dict[tuple[int, tuple[int, ...]], dict[int, Mean]] = {}
+    told: dict[tuple[int, tuple[int, ...]], dict[int, MeanEntry]] = {}
     for ledger in ledgers.values():
         for number, mean in ledger.means.items():
             told.setdefault((number, tuple(mean.among)), {})[ledger.worker] = mean
@@ -281,7 +281,7 @@ def _check_updates(ledgers: Ledgers) -> Iterator[Finding]:
                 yield Finding(what, [worker, ledger.worker], entry.s, off, bound)
 
 
-def _round_preserves_model_sum(mean: Mean, closed: Ledgers) -> bool:
+def _round_preserves_model_sum(mean: MeanEntry, closed: Ledgers) -> bool:
     """Return whether an averaging round is expected to preserve the sum of the models.
 
     It is if all its workers have recorded it in complete ledgers, with equal weights.

@@ -21,7 +21,7 @@ from decent.files.writing import read_stored
 from decent.inputs import toml
 from decent.observe.audit import models
 from decent.observe.audit.ledgers import Finding, Ledgers, SkippedCheck, WorkerEpoch
-from decent.worker.ledger.entries import Count, Merge
+from decent.worker.ledger.entries import Count, MergeEntry
 
 
 def check_files(run: Path, ledgers: Ledgers) -> Iterator[Finding | SkippedCheck]:
@@ -117,7 +117,9 @@ def _describe_activity(me: int, ledgers: Ledgers, results: Results) -> str:
 # the merge
 
 
-def _check_single_merge(merges: Mapping[WorkerEpoch, Merge], results: Results) -> Iterator[Finding]:
+def _check_single_merge(
+    merges: Mapping[WorkerEpoch, MergeEntry], results: Results
+) -> Iterator[Finding]:
     """Yield a finding if there are several merged models."""
     told = [sorted(merge.among) for merge in merges.values()]
     told += [sorted(each.merged_among) for each in results.values() if each.merged_among]

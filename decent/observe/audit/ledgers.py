@@ -101,9 +101,9 @@ class WorkerLedger:
         self.last: schema.Opened | schema.Balance = opened
         self.chunks: dict[ChunkKey, RecordedChunk] = {}
         self.in_flight: dict[ChunkKey, str] = {}  # → why it is not in this ledger
-        self.means: dict[int, schema.Mean] = {}  # by number
+        self.means: dict[int, schema.MeanEntry] = {}  # by number
         self.updates: list[schema.Updates] = []
-        self.merge: schema.Merge | None = None
+        self.merge: schema.MergeEntry | None = None
         self.closed = False
         self.gaps = 0  # places where entries are missing, because they could not be written
         self.steps = np.zeros_like(check_shape(opened.held, len(opened.slots), PROBES))
@@ -116,21 +116,21 @@ class WorkerLedger:
     def add(self, entry: Entry) -> None:
         """Add an entry. Raises ValueError if it does not belong to this ledger."""
         match entry:
-            case schema.Exchange():
+            case schema.ExchangeEntry():
                 self._add_exchange(entry)
             case schema.InFlight():
                 for chunk in entry.chunks:
                     self.in_flight[self._chunk_key(entry, entry.mine, chunk)] = entry.reason
             case schema.Balance():
                 self._add_balance(entry)
-            case schema.Mean():
+            case schema.MeanEntry():
                 check_shape(entry.mix, len(self.opened.slots))
                 check_shape(entry.moved, PROBES)
                 self.means[entry.number] = entry
             case schema.Updates():
                 check_shape(entry.added, PROBES)
                 self.updates.append(entry)
-            case schema.Merge():
+            case schema.MergeEntry():
                 check_shape(entry.before, PROBES)
                 check_shape(entry.after, PROBES)
                 if entry.rounded is not None:
@@ -148,7 +148,7 @@ class WorkerLedger:
             np.zeros_like(self.steps),
         )
 
-    def checksum_change_of_means(self, means: Iterable[schema.Mean]) -> Sums:
+    def checksum_change_of_means(self, means: Iterable[schema.MeanEntry]) -> Sums:
         """Return how these averaging rounds changed the checksums of the state buffers."""
         return self.checksum_change_of_chunks(
             RecordedChunk(each.s, each.mix, each.size, each.moved) for each in means
@@ -162,7 +162,7 @@ class WorkerLedger:
             raise ValueError("the exchange and its ledger are from different restarts (epochs)")
         return ChunkKey(initiator, responder, entry.epochs, entry.seq, chunk)
 
-    def _add_exchange(self, entry: schema.Exchange) -> None:
+    def _add_exchange(self, entry: schema.ExchangeEntry) -> None:
         slots = len(self.opened.slots)
         mix = check_shape(entry.mix, slots) if entry.mix.size else np.zeros(slots)
         for chunk, moved in zip(entry.chunks, entry.moved, strict=True):

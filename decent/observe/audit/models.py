@@ -27,7 +27,7 @@ from decent.observe.audit.ledgers import (
     WorkerEpoch,
     largest_magnitude,
 )
-from decent.worker.ledger.entries import Merge, Opened, Sums
+from decent.worker.ledger.entries import MergeEntry, Opened, Sums
 from decent.worker.ledger.probes import PROBES, RandomProjections
 from decent.worker.slots import Array
 
@@ -39,7 +39,7 @@ STATISTICS = "running_mean", "running_var", "num_batches_tracked"
 """buffers of norm layers, which a merge may recompute"""
 
 Found = Iterator[Finding | SkippedCheck]
-Merges = Mapping[WorkerEpoch, Merge]
+Merges = Mapping[WorkerEpoch, MergeEntry]
 
 
 def check_models(run: Path, ledgers: Ledgers, merges: Merges) -> Found:

@@ -20,8 +20,8 @@ import numpy as np
 from decent.errors import ConfigError, did_you_mean
 from decent.files.writing import replacing_atomically
 from decent.observe import style
-from decent.observe.curves import Costs
-from decent.observe.report.groups import Group, MeasuredRun
+from decent.observe.curves import CurveCosts
+from decent.observe.report.groups import MeasuredRun, RunGroup
 from decent.observe.report.measures import Array, is_percentage, scale_y_axis
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ Y_LABELS = {
 
 
 def write_figure(
-    groups: Sequence[Group],
+    groups: Sequence[RunGroup],
     files: Sequence[Path],
     xs: Sequence[str],
     ys: Sequence[str],
@@ -62,7 +62,7 @@ def write_figure(
 
 
 def draw_figure(
-    groups: Sequence[Group], xs: Sequence[str], ys: Sequence[str], metric: str = ""
+    groups: Sequence[RunGroup], xs: Sequence[str], ys: Sequence[str], metric: str = ""
 ) -> Figure:
     """Draw the measures `ys` against `xs` ("steps", "seconds", "bytes") for each case.
 
@@ -162,7 +162,7 @@ def _choose_axes(
     return [*chosen.values()]
 
 
-def _position(x: str, step: float, costs: Costs) -> float:
+def _position(x: str, step: float, costs: CurveCosts) -> float:
     """Return the position on the axis `x`, or NaN if it is unknown."""
     value = step if x == "steps" else getattr(costs, x)
     if value is None:
@@ -191,7 +191,7 @@ def _look(number: int) -> dict[str, Any]:
     }
 
 
-def _draw_group(axes: Any, group: Group, x: str, y: str, look: dict[str, Any]) -> None:
+def _draw_group(axes: Any, group: RunGroup, x: str, y: str, look: dict[str, Any]) -> None:
     """Draw the mean of a group's runs, their range, and the model after the final merge."""
     curves = [_points(run, x, y) for run in group.runs]
     curves = [each[:, ~np.isnan(each[1])] for each in curves]
@@ -213,7 +213,7 @@ def _draw_group(axes: Any, group: Group, x: str, y: str, look: dict[str, Any]) -
         axes.plot(end, fmean(merged), **look, zorder=3, clip_on=False, label="_merged")
 
 
-def _spans_decades(groups: Sequence[Group]) -> bool:
+def _spans_decades(groups: Sequence[RunGroup]) -> bool:
     """Return whether the runs' bytes differ so much that they need a logarithmic axis."""
     sent = [each for group in groups for run in group.runs if (each := run.total.bytes)]
     return bool(sent) and max(sent) > LOGARITHMIC_BYTES * min(sent)
@@ -252,7 +252,7 @@ def _leave_out_start(panels: Sequence[Any]) -> None:
             panels[0].set_ylim(bottom, trained.max() + 0.15 * np.ptp(trained))
 
 
-def _with_graph(method: str, groups: Sequence[Group]) -> str:
+def _with_graph(method: str, groups: Sequence[RunGroup]) -> str:
     """Return a method's name, and its graph if the lines of a panel have different ones."""
     used = {(each.case, each.graph) for each in groups if each.graph}
     own = dict.fromkeys(each.graph for each in groups if each.method == method and each.graph)
@@ -261,7 +261,7 @@ def _with_graph(method: str, groups: Sequence[Group]) -> str:
     return f"{method} ({', '.join(own).replace('_', ' ')})"
 
 
-def _add_legend(figure: Any, groups: Sequence[Group], methods: Sequence[str]) -> None:
+def _add_legend(figure: Any, groups: Sequence[RunGroup], methods: Sequence[str]) -> None:
     """Add one legend above the panels, and a note on bands, markers and diverged runs below."""
     from matplotlib.lines import Line2D
 

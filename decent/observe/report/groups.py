@@ -20,7 +20,7 @@ from decent.errors import ConfigError
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_stored
 from decent.inputs import toml
-from decent.observe.curves import Costs, Curve, read_curves, write_table
+from decent.observe.curves import CurveCosts, MetricCurve, read_curves, write_table
 from decent.observe.report.runs import duration_s
 from decent.observe.summary import read_summary
 from decent.observe.traces import check_run_folder
@@ -88,7 +88,7 @@ class MeasuredRun:
         names = "merged_accuracy", "merged_loss", *logged, "distance", "loss"
         return [name for name in names if name in self.curves]
 
-    def steps_of(self, curve: Curve) -> list[float]:
+    def steps_of(self, curve: MetricCurve) -> list[float]:
         """Return how many steps a worker had made on average, at each point of `curve`."""
         made = self.curves.get("gradients")
         if made is None or not any(made.values):
@@ -102,16 +102,18 @@ class MeasuredRun:
         return max((self.steps_of(each)[-1] for each in self.curves.values()), default=0.0)
 
     @property
-    def total(self) -> Costs:
+    def total(self) -> CurveCosts:
         """The costs of the whole run, with its final merge."""
         if self.summary is None:
-            return Costs()
+            return CurveCosts()
         sent = [each["bytes"]["sent"] for each in self.summary["workers"]]
         known = [each.costs[-1].bytes for each in self.curves.values()]
         if any(sent):
             known.append(fmean(each for each in sent if each is not None))
         most = max((each for each in known if each is not None), default=None)
-        return Costs(most, duration_s(self.summary, "virtual"), duration_s(self.summary, "real"))
+        return CurveCosts(
+            most, duration_s(self.summary, "virtual"), duration_s(self.summary, "real")
+        )
 
     @property
     def merged(self) -> dict[str, Any]:
@@ -130,7 +132,7 @@ class MeasuredRun:
         }
 
 
-def _mean_of_workers(curves: Sequence[Curve]) -> Curve:
+def _mean_of_workers(curves: Sequence[MetricCurve]) -> MetricCurve:
     """Return the mean at each step of the workers that have measured there."""
     by_step: dict[float, list[float]] = {}
     for curve in curves:
@@ -138,10 +140,10 @@ def _mean_of_workers(curves: Sequence[Curve]) -> Curve:
             by_step.setdefault(step, []).append(value)
     steps = sorted(by_step)
     means = [fmean(by_step[step]) for step in steps]
-    return Curve(None, curves[0].measure, steps, means, [Costs()] * len(steps))
+    return MetricCurve(None, curves[0].measure, steps, means, [CurveCosts()] * len(steps))
 
 
-def _mean_of_sites(curves: Sequence[Curve], steps: Mapping[int | None, int]) -> Curve:
+def _mean_of_sites(curves: Sequence[MetricCurve], steps: Mapping[int | None, int]) -> MetricCurve:
     """Return the mean of sites at equal shares of their `steps`, by which they also count.
 
     Its steps are those of the site that has the most.
@@ -153,11 +155,11 @@ def _mean_of_sites(curves: Sequence[Curve], steps: Mapping[int | None, int]) -> 
     shares = np.divide(first.steps, steps[first.worker])
     values = [np.interp(shares * steps[each.worker], each.steps, each.values) for each in merged]
     means = np.average(values, axis=0, weights=[steps[each.worker] for each in merged])
-    return Curve(None, first.measure, first.steps, means.tolist(), first.costs)
+    return MetricCurve(None, first.measure, first.steps, means.tolist(), first.costs)
 
 
 @dataclass
-class Group:
+class RunGroup:
     """The runs of one method in one case."""
 
     case: str
@@ -180,7 +182,7 @@ def is_sweep(folder: Path) -> bool:
     return os.path.isfile(folder / SWEEP_FILE)  # unlike Path, it accepts names that are too long
 
 
-def read_sweep(folder: Path) -> tuple[list[Group], str]:
+def read_sweep(folder: Path) -> tuple[list[RunGroup], str]:
     """Return the reported runs of a sweep, and its metric. Raises ConfigError before its end."""
     record = read_stored(folder / SWEEP_FILE, "sweep", SweepRecord)
     if not record.selections:
@@ -189,11 +191,11 @@ def read_sweep(folder: Path) -> tuple[list[Group], str]:
     groups = []
     for each in record.selections:
         runs = [MeasuredRun(folder / name) for name in each.runs.values()]
-        groups.append(Group(each.case, each.method, runs, each.values, each.diverged))
+        groups.append(RunGroup(each.case, each.method, runs, each.values, each.diverged))
     return groups, record.metric
 
 
-def group_by_seed(folders: Sequence[Path]) -> list[Group]:
+def group_by_seed(folders: Sequence[Path]) -> list[RunGroup]:
     """Return ordinary runs in groups whose configurations differ only in `seed`.
 
     A group is named after its folders, such as "ring" for ring-1 and ring-2. If that is ambiguous,
@@ -208,7 +210,7 @@ def group_by_seed(folders: Sequence[Path]) -> list[Group]:
     if not all(names) or len({*names}) < len(names):
         common = frozenset.intersection(*found)
         names = [", ".join(sorted(each - common)).replace('"', "") for each in found]
-    groups = [Group("", name, runs) for name, runs in zip(names, found.values(), strict=True)]
+    groups = [RunGroup("", name, runs) for name, runs in zip(names, found.values(), strict=True)]
     for group in groups:
         if not 0 < len(group.method) <= LONGEST_NAME:
             group.method = str(group.runs[0].folder)
@@ -223,14 +225,14 @@ def _common_name(runs: Sequence[MeasuredRun]) -> str:
     return names.pop() if len(names) == 1 else ""
 
 
-def write_csv(groups: Sequence[Group], file: Path) -> None:
+def write_csv(groups: Sequence[RunGroup], file: Path) -> None:
     """Write the curves of a sweep as a tidy table. `final_…` are measured after the merge."""
     tuned = [*dict.fromkeys(key for group in groups for key in group.values)]
     costs = ("step", "bytes", "virtual_seconds")
     tuned_columns = [f"tuned {key}" if key == "method" else key for key in tuned]
     columns = ("case", "method", "seed", *tuned_columns, *costs, "measure", "value")
 
-    def rows(group: Group, run: MeasuredRun) -> Iterator[tuple[Any, ...]]:
+    def rows(group: RunGroup, run: MeasuredRun) -> Iterator[tuple[Any, ...]]:
         assert run.summary is not None
         first = (group.case, group.method, run.summary["seed"], *map(group.values.get, tuned))
         for name, curve in sorted(run.curves.items()):

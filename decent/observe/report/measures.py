@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from decent.observe import style
-from decent.observe.curves import Curve
+from decent.observe.curves import MetricCurve
 from decent.observe.report.runs import DISTANCE, ReportedRun
 
 Array = np.ndarray[Any, Any]
@@ -102,7 +102,7 @@ def logged_metrics(runs: Runs) -> list[OverSteps]:
 def plot_over_steps(runs: Runs, plot: OverSteps) -> Plot | None:
     """Plot a metric against the workers' training steps."""
     several = len(runs) > 1
-    groups: dict[str, list[Curve]] = {}  # label → curves of the workers
+    groups: dict[str, list[MetricCurve]] = {}  # label → curves of the workers
     for run in runs:
         known = {name: _curves_of_metric(run, name) for name in plot.measures}
         names = [name for name, found in known.items() if found]
@@ -162,7 +162,7 @@ def scale_y_axis(axes: Any, measure: str, values: Array) -> None:
         style.make_logarithmic(axes, "y")
 
 
-def _curves_of_metric(run: ReportedRun, measure: str) -> list[Curve]:
+def _curves_of_metric(run: ReportedRun, measure: str) -> list[MetricCurve]:
     """Return a run's curves of the metric `measure` that have at least two points."""
     found = [each for each in run.curves if each.measure == measure and len(each.steps) > 1]
     of_all = [each for each in found if each.worker is None]
@@ -173,7 +173,7 @@ def _curves_of_metric(run: ReportedRun, measure: str) -> list[Curve]:
     return [each.without_common_start() for each in of_workers or of_all]
 
 
-def _draw_curves(axes: Any, curves: Sequence[Curve], label: str, number: int) -> None:
+def _draw_curves(axes: Any, curves: Sequence[MetricCurve], label: str, number: int) -> None:
     """Draw one curve, or the median of several with a band from the 10th to the 90th percentile.
 
     `number` selects the colour; lines are dashed when all colours are used up.
@@ -189,7 +189,7 @@ def _draw_curves(axes: Any, curves: Sequence[Curve], label: str, number: int) ->
         axes.fill_between(steps, low, high, color=look["color"], alpha=0.2, linewidth=0)
 
 
-def _resample_curves(curves: Sequence[Curve]) -> tuple[Array, Array]:
+def _resample_curves(curves: Sequence[MetricCurve]) -> tuple[Array, Array]:
     """Resample the curves on a common grid of at most `POINTS` steps; return steps and values.
 
     The values [curve, step] are means of what was measured around the step, and NaN if nothing was.

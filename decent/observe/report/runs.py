@@ -12,11 +12,11 @@ from typing import Any
 import numpy as np
 
 from decent.files.machines import MembershipRecord, read_machines
-from decent.files.records import Figures, Status, Summary, WorkerSummary
+from decent.files.records import Figures, Summary, WorkerStatus, WorkerSummary
 from decent.files.run_folder import RunFolder
 from decent.files.writing import is_locked, read_stored
 from decent.inputs import credentials
-from decent.observe.curves import Curve, read_curves
+from decent.observe.curves import MetricCurve, read_curves
 from decent.observe.summary import read_summary
 from decent.observe.traces import (
     ROUTINE,
@@ -62,8 +62,8 @@ class ReportedRun:
     is_running: bool
     configuration: str
     summary: Summary | None
-    status: list[Status]
-    curves: list[Curve]
+    status: list[WorkerStatus]
+    curves: list[MetricCurve]
     timelines: dict[int, Timeline]
     machines: list[MembershipRecord] = field(default_factory=list)
     """empty unless there are several"""
@@ -135,7 +135,7 @@ def read_run(folder: Path, name: str = "") -> ReportedRun:
         counted = {peer for peer in known if peer < me}
         found = timeline.exchanges
         timeline.exchanges = [e for e in found if not (e.is_mutual and e.peer in counted)]
-    status: list[Status] = []
+    status: list[WorkerStatus] = []
     if files.status.exists():
         status = read_stored(files.status, "status", dict[str, list[Any]])["workers"]
     machines = read_machines(folder)
@@ -145,7 +145,7 @@ def read_run(folder: Path, name: str = "") -> ReportedRun:
     summary = read_summary(files.summary) if files.summary.exists() else None
     curves = read_curves(folder) + _distance_curve(known.values())
     if ideal := summary and (summary["compare"] or {}).get("ideal"):
-        curves.append(Curve(None, "ideal_simulation", ideal["steps"], ideal["distance"]))
+        curves.append(MetricCurve(None, "ideal_simulation", ideal["steps"], ideal["distance"]))
     return ReportedRun(
         folder=folder,
         name=name or folder.resolve().name,
@@ -159,7 +159,7 @@ def read_run(folder: Path, name: str = "") -> ReportedRun:
     )
 
 
-def _distance_curve(timelines: Iterable[Timeline]) -> list[Curve]:
+def _distance_curve(timelines: Iterable[Timeline]) -> list[MetricCurve]:
     """Return a smoothed curve of the distance between the models of two exchanging workers."""
     all_exchanges = [exchange for timeline in timelines for exchange in timeline.exchanges]
     found = sorted(
@@ -169,7 +169,7 @@ def _distance_curve(timelines: Iterable[Timeline]) -> list[Curve]:
         return []
     points = [np.mean(each, axis=0) for each in np.array_split(found, min(len(found), POINTS))]
     steps, values = np.transpose(points).tolist()
-    return [Curve(None, DISTANCE, steps, values)]
+    return [MetricCurve(None, DISTANCE, steps, values)]
 
 
 def _read_timeline(folder: Path, me: int, most: int) -> Timeline:

@@ -14,7 +14,7 @@ from rich.filesize import decimal
 from rich.segment import Segments
 from rich.text import Text
 
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.files.run_folder import RunFolder
 from decent.files.worker_log import INTERRUPTION, TERMINAL_VARIABLE
 from decent.observe.console import DisplayGuard, wrap_message
@@ -42,7 +42,7 @@ class WorkerOutput:
         self._guard = DisplayGuard(console, "the output of the workers")
         self._successors: dict[int, tuple[_LogReader, int]] = {}  # with their steps at the loss
 
-    def replace_lost_worker(self, statuses: Sequence[Status]) -> None:
+    def replace_lost_worker(self, statuses: Sequence[WorkerStatus]) -> None:
         """If the only worker that is shown is lost, show the output of another from that moment on.
 
         That one has to go on first, so that an error of all workers is shown only once.

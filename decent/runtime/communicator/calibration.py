@@ -24,7 +24,7 @@ from decent.worker.codes import dense, factors, sparse
 from decent.worker.codes.common import PIECE, WIDER
 from decent.worker.codes.tensors import Block, Tensors
 from decent.worker.continuous.budget import FILL
-from decent.worker.costs import Costs
+from decent.worker.costs import WorkCosts
 
 SAMPLE = WIDER * PIECE
 """the most values on which costs are measured"""
@@ -77,18 +77,18 @@ def _useful_threads(values: int, most: int) -> int:
     return threads
 
 
-def measure_costs(values: int, threads: int, sample: int = SAMPLE) -> Costs:
+def measure_costs(values: int, threads: int, sample: int = SAMPLE) -> WorkCosts:
     """Time rounds of a made-up model with so many `values`, but at most `sample`."""
     keep_freed_memory()
     scan_s = sum(_seconds_per_value(values, FEW_BITS, threads, sample))
     many_s = sum(_seconds_per_value(values, MANY_BITS, threads, sample))
     sparse_s = (many_s - scan_s) / (2 * sparse.density_for_bits(FILL * MANY_BITS))
-    return Costs(
+    return WorkCosts(
         scan_s, max(scan_s, sparse_s), *_seconds_per_value(values, ONE_BIT, threads, sample)
     )
 
 
-def with_factors(costs: Costs, threads: int) -> Costs:
+def with_factors(costs: WorkCosts, threads: int) -> WorkCosts:
     """Return `costs` with those of an exchange in factors."""
     with closing(LoopThreads(threads)) as run:
         few_s, many_s = (_factors_s(bits, run) for bits in (FEW_BITS, MANY_BITS))
@@ -102,7 +102,7 @@ def _factors_s(bits: float, run: LoopThreads) -> float:
     clock = _clock_for(run.count)
     own = stream(0, "steps").random(MATRIX.size, np.float32) - np.float32(0.5)
     common = np.zeros(MATRIX.size, np.int32)
-    encoder = factors.Encoder([MATRIX], run)
+    encoder = factors.FactorEncoder([MATRIX], run)
     times_s = []
     for _ in range(1 + ROUNDS):
         start_s = clock()

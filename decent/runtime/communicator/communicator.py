@@ -24,9 +24,9 @@ from decent.runtime.communicator.background_tasks import DriftTask, KeepAlive
 from decent.runtime.communicator.communicator_files import CommunicatorFiles
 from decent.runtime.communicator.connections import ConnectionEvent
 from decent.runtime.communicator.demand import ParameterCopyRequests
-from decent.runtime.communicator.network import Network
+from decent.runtime.communicator.network import WorkerSockets
 from decent.runtime.communicator.threads import LoopThreads
-from decent.runtime.data.leases import Neighbour
+from decent.runtime.data.leases import PeerProgress
 from decent.runtime.shared import answers, commands
 from decent.runtime.shared.communicator_process import CommunicatorSpec, encode
 from decent.runtime.shared.endpoints import Endpoints
@@ -108,11 +108,11 @@ class Communicator:
 
     # input and output, which `recording` writes down and `replay` replaces
 
-    def _connected(self) -> tuple[Network, ChunkLock, int]:
+    def _connected(self) -> tuple[WorkerSockets, ChunkLock, int]:
         """Return the network, the shared state's lock, and this process's incarnation number."""
         endpoints = Endpoints(Path(self.spec.folder), self.spec.topology, self.spec.phase)
         epoch = self.records.epoch(endpoints.find(self.spec.me).epoch)
-        network = Network(self.spec, self.shared, endpoints, epoch, self.now)
+        network = WorkerSockets(self.spec, self.shared, endpoints, epoch, self.now)
         network.poller.register(self.channel.fileno(), 1)
         self._parent = Parent()
         return network, ChunkLock(self.shared.fd), epoch
@@ -223,7 +223,7 @@ class Communicator:
     def _obey(self, command: commands.Command) -> None:
         worker = self.worker
         match command:
-            case commands.Begin() | commands.Wake():
+            case commands.BeginTraining() | commands.Wake():
                 pass
             case commands.StepValues(values):
                 worker.tell_values(values)
@@ -235,12 +235,12 @@ class Communicator:
                 self._note_new_steps()
                 self._leaving = True
                 worker.depart(within_s, self.now())
-            case commands.Close():
+            case commands.CloseCommunicator():
                 self._close_at_s = self.now() + LINGER_S
 
-            case commands.Plan(steps):
+            case commands.SetPlannedSteps(steps):
                 worker.plan(steps)
-            case commands.Progress(training, at_once):
+            case commands.ReportProgress(training, at_once):
                 worker.run_progress.training = training
                 if at_once:
                     worker.membership.send_progress()
@@ -253,9 +253,9 @@ class Communicator:
             case commands.SendMemo(receivers, name, content):
                 worker.memos.send(receivers, name, content)
             case commands.AskForMemos():
-                self._send_to_training(answers.Memos(worker.memos.take()))
+                self._send_to_training(answers.ReceivedMemos(worker.memos.take()))
             case commands.AskForStatistics():
-                self._send_to_training(answers.Memos(worker.memos.statistics.take()))
+                self._send_to_training(answers.ReceivedMemos(worker.memos.statistics.take()))
 
             case commands.TakeMean():
                 self._begin_all_reduce(command)
@@ -303,19 +303,21 @@ class Communicator:
         parcels = self.worker.parcels.result()
         if parcels is not None:
             self._name_awaited_at_s = math.inf
-            self._send_to_training(answers.Parcels(parcels))
+            self._send_to_training(answers.ReceivedParcels(parcels))
             self._send_packets()  # receipts that were held back
         elif now_s >= self._name_awaited_at_s:
             self._name_awaited_at_s = now_s + AWAITED_S
-            self._send_to_training(answers.Parcels(None, tuple(self.worker.parcels.awaited)))
+            self._send_to_training(
+                answers.ReceivedParcels(None, tuple(self.worker.parcels.awaited))
+            )
 
     def _send_peer_progress(self) -> None:
         progress = self.worker.run_progress
         peers = {
-            peer: Neighbour(progress.is_lost(peer), epoch, progress.reports.get(peer))
+            peer: PeerProgress(progress.is_lost(peer), epoch, progress.reports.get(peer))
             for peer, epoch in self.worker.peers.epochs().items()
         }
-        self._send_to_training(answers.Peers(progress.report(), peers))
+        self._send_to_training(answers.PeerList(progress.report(), peers))
 
     @property
     def _continuous_averaging(self) -> ContinuousMeans:
@@ -359,7 +361,9 @@ class Communicator:
             self.worker.on_ready()
             step = self.worker.run_progress.step_to_join_at()
             has_model = not self.worker.has_skipped_download
-            self._send_to_training(answers.Ready(self.worker.context.clock.steps, step, has_model))
+            self._send_to_training(
+                answers.CommunicatorReady(self.worker.context.clock.steps, step, has_model)
+            )
         if self._own_model is OwnModel.AWAITED and self.worker.reductions[0].started:
             self._own_model = OwnModel.BEING_COPIED
             self._send_to_training(answers.OwnModelFixed())
@@ -414,7 +418,9 @@ class Communicator:
                 copy_in_slices(result, self._keep_alive, out=self.shared.state[0])
         else:
             vector = result.tobytes()
-        self._send_to_training(answers.Mean(round, list(reduction.among), reduction.weight, vector))
+        self._send_to_training(
+            answers.MeanTaken(round, list(reduction.among), reduction.weight, vector)
+        )
 
     def _send_to_training(self, answer: answers.Answer) -> None:
         self.channel.send_bytes(encode(answer))

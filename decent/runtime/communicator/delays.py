@@ -13,7 +13,7 @@ from decent.worker import Packet
 from decent.worker.wire.messages import uses_side_channel
 
 
-class Held(NamedTuple):
+class DelayedMessage(NamedTuple):
     """A message on its way. Those that are `due_s` at the same time keep their `order`."""
 
     due_s: float
@@ -28,7 +28,7 @@ class Delays:
 
     def __init__(self, links: Network) -> None:
         self._links = links
-        self._held: list[Held] = []
+        self._held: list[DelayedMessage] = []
         self._order = count()
 
     @property
@@ -41,10 +41,12 @@ class Delays:
         message = packet.message
         for due_s in self._links.arrivals(packet, now_s):
             copy = [bytes(frame) for frame in frames]
-            held = Held(due_s, next(self._order), message.dst, copy, uses_side_channel(message))
+            held = DelayedMessage(
+                due_s, next(self._order), message.dst, copy, uses_side_channel(message)
+            )
             heapq.heappush(self._held, held)
 
-    def release(self, now_s: float) -> Iterator[Held]:
+    def release(self, now_s: float) -> Iterator[DelayedMessage]:
         """Yield the messages that have arrived by `now_s`."""
         while self._held and self.next_s <= now_s:
             yield heapq.heappop(self._held)

@@ -35,7 +35,7 @@ BATCH = 8
 """messages taken from one connection before the next one is read"""
 
 
-class Network:
+class WorkerSockets:
     """Sends and receives one worker's messages, over sockets and shared memory.
 
     `state` holds the worker's parameters. Set `worker` before anything is sent.

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.runtime.communicator.demand import ParameterCopyRequests
 from decent.runtime.shared.shared_state import PRIVATE, SharedState
 from decent.schedule import Continuous, Poisson
@@ -17,7 +17,7 @@ from decent.topology.capacity import CHUNK
 from decent.worker import Driver, Limits, RunSettings, Worker
 from decent.worker.codes.codecs import Sign
 from decent.worker.context import LocalPeers
-from decent.worker.costs import Costs, RunLoop
+from decent.worker.costs import RunLoop, WorkCosts
 from decent.worker.ledger.ledger import Ledger
 from decent.worker.ledger.probes import audited_chunks
 from decent.worker.wire import frames
@@ -53,7 +53,7 @@ class TrialPair:
         gossips: bool = False,
     ) -> None:
         bandwidth = bits * values / 8 / STEP_S
-        negligible = Costs(*[1e-12] * 4)
+        negligible = WorkCosts(*[1e-12] * 4)
         limits = Limits(
             CHUNK, bandwidth=bandwidth, dense_from=0, least_pieces=least_pieces, costs=negligible
         )
@@ -72,7 +72,7 @@ class TrialPair:
             shared = SharedState(1, values, "float32", PRIVATE, len(self.audited), (), CHUNK)
             ledger = Ledger(lambda entry: None, 0, self.audited, shared.step_sums)
             driver = Driver(ledger=ledger, local_peers=KnownLink(), run_loop=run)
-            worker = Worker(me, topology, Gossip(), schedule, shared.state, settings, driver)
+            worker = Worker(me, topology, PlainGossip(), schedule, shared.state, settings, driver)
             self.states.append(shared)
             self.workers.append(worker)
             self._requests.append(ParameterCopyRequests(worker, shared))

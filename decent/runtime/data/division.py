@@ -30,7 +30,7 @@ from decent.runtime.data.leases import (
     LANE,
     USED,
     LeaseOwner,
-    Neighbour,
+    PeerProgress,
     SampleLeases,
     rebalance_leases,
 )
@@ -81,7 +81,7 @@ class StepCounter(Protocol):
     def step(self) -> int: ...
     def skip(self) -> bool: ...
     def skip_to(self, step: int) -> None: ...
-    def wait_for_peers(self) -> Mapping[int, Neighbour]: ...
+    def wait_for_peers(self) -> Mapping[int, PeerProgress]: ...
 
 
 @dataclass(frozen=True)
@@ -373,7 +373,7 @@ class EpochDivision:
             leases=told, epochs=self.epochs, skipped=self.skipped, first=max(0, self.first)
         )
 
-    def update(self, own: m.Progress, neighbours: Mapping[int, Neighbour]) -> None:
+    def update(self, own: m.Progress, neighbours: Mapping[int, PeerProgress]) -> None:
         """Merge the peers' tables of sample ownership, and rebalance the unread samples."""
         if self.data.lanes > 1:
             rebalance_leases(self.leases, own, neighbours, self._last_epoch)

@@ -48,7 +48,7 @@ class LeaseOwner(NamedTuple):
     worker: int
 
 
-class Neighbour(NamedTuple):
+class PeerProgress(NamedTuple):
     """A peer's liveness, its incarnation number (`epoch`), and its latest progress report."""
 
     dead: bool
@@ -235,7 +235,7 @@ def _owner_of(lease: Lease) -> LeaseOwner:
 
 
 def rebalance_leases(
-    leases: SampleLeases, own: Progress, neighbours: Mapping[int, Neighbour], last_epoch: int
+    leases: SampleLeases, own: Progress, neighbours: Mapping[int, PeerProgress], last_epoch: int
 ) -> None:
     """Merge the peers' ownership tables, take over dead workers' samples, and rebalance by speed.
 

@@ -35,17 +35,17 @@ from decent.files.journal import Journal
 from decent.files.run_folder import RunFolder
 from decent.runtime.communicator.communicator import Communicator
 from decent.runtime.communicator.connections import ConnectionEvent
-from decent.runtime.communicator.network import Network
+from decent.runtime.communicator.network import WorkerSockets
 from decent.runtime.shared.communicator_process import CommunicatorSpec
 from decent.runtime.shared.locks import ChunkLock
 from decent.runtime.shared.shared_state import SharedState
 from decent.worker import Packet
-from decent.worker.costs import Costs
+from decent.worker.costs import WorkCosts
 from decent.worker.deferred import ParametersLocked
 from decent.worker.wire import frames
 
 Line = list[Any]
-RECORDED_LIMITS = {"stall_s": float, "waits_before_training": bool, "costs": Costs}
+RECORDED_LIMITS = {"stall_s": float, "waits_before_training": bool, "costs": WorkCosts}
 """the fields of `worker.Limits` that a replay does not take from the configuration, with types"""
 DESCRIPTIONS = {
     "limits": "says its limits",
@@ -110,7 +110,7 @@ def _read_line(lines: BinaryIO) -> Line:
 class RecordedCommunicator(Communicator):
     """A communicator that records each input and each packet that it sends, for a replay."""
 
-    def _connected(self) -> tuple[Network, ChunkLock, int]:
+    def _connected(self) -> tuple[WorkerSockets, ChunkLock, int]:
         network, _, epoch = super()._connected()
         self.records.tape(header())
         limits = self.spec.settings.limits

@@ -35,7 +35,7 @@ from decent.model.arithmetic import arithmetic_environment
 from decent.model.model_file import load_state
 from decent.runtime.communicator.communicator import Communicator
 from decent.runtime.communicator.connections import ConnectionEvent
-from decent.runtime.communicator.network import Network
+from decent.runtime.communicator.network import WorkerSockets
 from decent.runtime.replay.mailbox import Mailbox, ReplayEnded
 from decent.runtime.replay.recording import (
     Line,
@@ -272,7 +272,7 @@ class ReplayedWorker(Communicator):
 
     # input, which comes from the recording
 
-    def _connected(self) -> tuple[Network, ChunkLock, int]:
+    def _connected(self) -> tuple[WorkerSockets, ChunkLock, int]:
         _, epoch, steps = self.next_entry("epoch")
         if steps:
             raise ConfigError(
@@ -344,7 +344,7 @@ class ReplayedWorker(Communicator):
         match answer:
             case answers.OwnModelFixed():
                 self._compare_model(RunFolder(self._run).worker(self.spec.me).model)
-            case answers.Mean(round=0) if answer.among == read_merged_workers(self._run):
+            case answers.MeanTaken(round=0) if answer.among == read_merged_workers(self._run):
                 self._compare_model(RunFolder(self._run).merged)
 
     def _compare_model(self, path: Path) -> None:
@@ -390,7 +390,7 @@ class ReplayedLock(ChunkLock):
         return True
 
 
-class NoNetwork(Network):
+class NoNetwork(WorkerSockets):
     """Replaces the network, as packets are passed on within the process."""
 
     def __init__(self) -> None:

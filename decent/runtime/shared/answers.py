@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from decent.runtime.data.leases import Neighbour
+from decent.runtime.data.leases import PeerProgress
 from decent.worker import CheckpointSpan
 from decent.worker.memos import ReceivedMemo
 from decent.worker.wire.messages import Progress
@@ -18,7 +18,7 @@ class Answer(msgspec.Struct, tag=True):
     """The base of all messages from the communicator."""
 
 
-class Ready(Answer):
+class CommunicatorReady(Answer):
     """The peers are there. Training begins after so many own `steps`, at the run's `step`."""
 
     steps: int
@@ -51,21 +51,21 @@ class Left(Answer):
     reached: list[int]
 
 
-class Peers(Answer):
+class PeerList(Answer):
     """The progress of this worker and of its peers."""
 
     own: Progress
-    peers: dict[int, Neighbour]
+    peers: dict[int, PeerProgress]
 
 
-class Parcels(Answer):
+class ReceivedParcels(Answer):
     """The parcel of each sender. If they take long, None comes first, with the `awaited` peers."""
 
     parcels: dict[int, bytes] | None
     awaited: tuple[int, ...] = ()
 
 
-class Memos(Answer):
+class ReceivedMemos(Answer):
     """The memos that have come since the last answer."""
 
     memos: list[ReceivedMemo]
@@ -75,7 +75,7 @@ class OwnModelFixed(Answer):
     """The shared parameters are what this worker adds to the merge, until `OwnModelCopied`."""
 
 
-class Mean(Answer):
+class MeanTaken(Answer):
     """A mean `among` these workers. Without a `vector`, it is in the shared parameters."""
 
     round: int

@@ -17,7 +17,7 @@ class _Command(msgspec.Struct, tag_field="do"):
 # from the start to the end
 
 
-class Begin(_Command, tag="begin"):
+class BeginTraining(_Command, tag="begin"):
     """The first command, if the spec leaves open whether the worker `adopts` a peer's model."""
 
     adopts: bool
@@ -33,7 +33,7 @@ class StepValues(_Command, tag="values"):
     values: dict[str, float]
 
 
-class Plan(_Command, tag="plan"):
+class SetPlannedSteps(_Command, tag="plan"):
     """The length of the training, for a schedule that waits for it; 0 if it is not known."""
 
     steps: int
@@ -53,14 +53,14 @@ class Leave(_Command, tag="leave"):
     within_s: float
 
 
-class Close(_Command, tag="close"):
+class CloseCommunicator(_Command, tag="close"):
     """End the communicator. Answered by `FinalStats`."""
 
 
 # news for the peers
 
 
-class Progress(_Command, tag="progress"):
+class ReportProgress(_Command, tag="progress"):
     """This worker's plan and part. With `at_once`, peers get it before the next heartbeat."""
 
     training: Training
@@ -159,15 +159,15 @@ class LoadRestored(_Command, tag="restore"):
 
 
 Command = (
-    Begin
+    BeginTraining
     | Wake
     | StepValues
-    | Plan
+    | SetPlannedSteps
     | TakeCheckpoint
     | Finish
     | Leave
-    | Close
-    | Progress
+    | CloseCommunicator
+    | ReportProgress
     | AskForPeers
     | ExchangeParcels
     | SendMemo

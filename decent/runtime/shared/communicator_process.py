@@ -42,10 +42,10 @@ from decent.worker.ledger.probes import Mode, audited_chunks
 A = TypeVar("A", bound=Answer)
 POLL_S = 0.2
 WAITING: dict[type[Answer], str] = {
-    answers.Ready: "start",
+    answers.CommunicatorReady: "start",
     answers.OwnModelFixed: "finish training",
-    answers.Mean: "merge",
-    answers.Parcels: "exchange",
+    answers.MeanTaken: "merge",
+    answers.ReceivedParcels: "exchange",
 }
 """what the other workers are expected to do, by the answer that is awaited"""
 STILL_S = 10.0
@@ -203,7 +203,7 @@ class CommunicatorProcess:
     def _describe_wait(self, kind: type[Answer]) -> str:
         if kind not in WAITING:
             return f"waiting for its communicator process {self.pid}"
-        is_merging = kind in (answers.OwnModelFixed, answers.Mean)
+        is_merging = kind in (answers.OwnModelFixed, answers.MeanTaken)
         unfinished = self._state.unfinished_s() if is_merging else {}
         return describe_wait(unfinished) or f"waiting for the other workers to {WAITING[kind]}"
 
@@ -236,7 +236,7 @@ class CommunicatorProcess:
         self._meanwhile = lambda: None
         stats: dict[str, Any] = {}
         try:
-            self._channel.send_bytes(encode(commands.Close()))
+            self._channel.send_bytes(encode(commands.CloseCommunicator()))
             stats = self.wait_for(answers.FinalStats).stats
         except (OSError, DecentError):
             pass

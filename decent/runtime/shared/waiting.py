@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 
 from decent.errors import RuntimeFault
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.files.reminders import REMIND_S
 from decent.files.worker_log import say
 
@@ -28,7 +28,9 @@ class Reminder:
     `report` sends a status to the launcher, which shows the log of only one worker.
     """
 
-    def __init__(self, me: int, report: Callable[[Status], None] = lambda status: None) -> None:
+    def __init__(
+        self, me: int, report: Callable[[WorkerStatus], None] = lambda status: None
+    ) -> None:
         self._me = me
         self._report = report
         self._due_s = time.perf_counter() + REMIND_S

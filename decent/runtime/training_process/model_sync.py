@@ -118,7 +118,7 @@ def access_tensors(tensors: Sequence[Tensor], action: int, values: Tensor | None
     return new
 
 
-class Piece(NamedTuple):
+class ParameterRange(NamedTuple):
     """The values `within` a parameter. `flat` is a view of its `data`, or a copy if it has none."""
 
     data: Tensor
@@ -134,13 +134,13 @@ class Piece(NamedTuple):
         """True if the processor can change the values where they are."""
         return self.data.is_cpu and self.is_view
 
-    def can_follow(self, other: Piece) -> bool:
+    def can_follow(self, other: ParameterRange) -> bool:
         """Return whether both are copied, and can be joined for that."""
         is_alike = (self.data.device, self.data.dtype) == (other.data.device, other.data.dtype)
         return is_alike and not (self.is_direct or other.is_direct)
 
 
-def _write_back(pieces: Sequence[Piece], values: Tensor) -> None:
+def _write_back(pieces: Sequence[ParameterRange], values: Tensor) -> None:
     sizes = [each.within.stop - each.within.start for each in pieces]
     on_device = values.to(pieces[0].data.device)
     for piece, own in zip(pieces, torch.split(on_device, sizes), strict=True):
@@ -528,9 +528,9 @@ class ModelSync:
             if writes:
                 _write_back(pieces, values)
 
-    def _groups_in(self, part: slice) -> Iterator[tuple[slice, list[Piece]]]:
+    def _groups_in(self, part: slice) -> Iterator[tuple[slice, list[ParameterRange]]]:
         """Cut a slice of the vector into groups of parameters that can be copied at once."""
-        pieces: list[Piece] = []
+        pieces: list[ParameterRange] = []
         first = part.start
         for number in range(bisect_right(self._starts, part.start) - 1, len(self._ordered)):
             start = self._starts[number]
@@ -538,7 +538,9 @@ class ModelSync:
                 break
             data = self._ordered[number].data
             own = slice(max(part.start, start), min(part.stop, self._starts[number + 1]))
-            piece = Piece(data, data.reshape(-1), slice(own.start - start, own.stop - start))
+            piece = ParameterRange(
+                data, data.reshape(-1), slice(own.start - start, own.stop - start)
+            )
             if pieces and (own.stop - first > GROUP or not piece.can_follow(pieces[-1])):
                 yield slice(first, own.start), pieces
                 pieces = []

@@ -15,7 +15,7 @@ from typing import Any
 
 from decent.learning.fingerprint import declared_fingerprint, private_fingerprint
 from decent.runtime.data.division import PATIENCE_S, EpochDivision, EpochPace
-from decent.runtime.data.leases import LeaseOwner, Neighbour
+from decent.runtime.data.leases import LeaseOwner, PeerProgress
 from decent.runtime.shared.waiting import Reminder
 from decent.runtime.training_process.schedulers import Schedulers
 from decent.runtime.training_process.session import Session
@@ -96,7 +96,7 @@ class RunProgress:
         self._slow_step_s = 0.0  # that step, if it was slow
         self._told: m.Training | None = None
         self._own = m.Progress(m.Training())
-        self.neighbours: Mapping[int, Neighbour] = {}
+        self.neighbours: Mapping[int, PeerProgress] = {}
 
     @property
     def step(self) -> int:
@@ -398,7 +398,7 @@ class RunProgress:
             self.ask_for_peers(wait_s=WAIT_SHARE * (self._own.step_s or self._slow_step_s))
         self.send_progress()
 
-    def wait_for_peers(self) -> Mapping[int, Neighbour]:
+    def wait_for_peers(self) -> Mapping[int, PeerProgress]:
         """Send our progress, pause briefly, and return the peers' latest progress."""
         self.send_progress(at_once=True)
         self._meanwhile()
@@ -407,7 +407,7 @@ class RunProgress:
         self.poll_end_of_run()
         return self.neighbours
 
-    def ask_for_peers(self, wait_s: float | None) -> Mapping[int, Neighbour]:
+    def ask_for_peers(self, wait_s: float | None) -> Mapping[int, PeerProgress]:
         """Return the peers' latest progress, waiting at most `wait_s` for the communicator."""
         answer = self._session.neighbours(wait_s)
         if answer is None:

@@ -25,7 +25,7 @@ ENDED_BEFORE = (
 )
 
 
-class Site:
+class SiteSteps:
     """The steps and the idle ticks of a worker with private data.
 
     `meanwhile` is called repeatedly while it waits.

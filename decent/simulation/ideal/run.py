@@ -36,7 +36,7 @@ from decent.schedule.intensity import AdaptiveClock
 from decent.simulation.cluster import step_durations
 from decent.simulation.ideal.engine import Engine, initial_state
 from decent.simulation.ideal.events import Events, Scheduled
-from decent.simulation.simulated_run import Costs, Watch
+from decent.simulation.simulated_run import RunCosts, Watch
 from decent.simulation.stacked_run import StackedRun
 
 
@@ -127,13 +127,13 @@ class IdealRun(StackedRun):
                 self.engine.run(len(self.curve) * record_every, between_windows)
                 self.record()
 
-    def costs(self) -> Costs:
+    def costs(self) -> RunCosts:
         """Return the costs so far; a global average is n − 1 exchanges."""
         engine = self.engine
         exchanges = engine.exchanges + int(engine.means[0]) * (self.n - 1) * self.replicas
         seconds = engine.time * self.config.simulation.step_s
         sent = 2 * exchanges * self.objective.size * engine.rows.element_size()
-        return Costs(engine.time, engine.gradients, exchanges, seconds, sent)
+        return RunCosts(engine.time, engine.gradients, exchanges, seconds, sent)
 
     def points(self) -> Tensor:
         """Return the parameters of all workers, [replicas · n, d]."""

@@ -23,7 +23,7 @@ from scipy import sparse
 from torch import Tensor
 
 from decent.errors import ConfigError
-from decent.simulation.rounds.encoding import Encoding
+from decent.simulation.rounds.encoding import RowEncoding
 from decent.worker.codes.codecs import Codec, Sign, TopK
 from decent.worker.codes.tensors import Shapes
 
@@ -160,7 +160,7 @@ class EncodingChannel(Channel, ABC):
         self.bytes = np.zeros(n, dtype=np.int64)
         """sent by each worker of this process, without headers"""
         self.codec = codec
-        self.encoding = Encoding.of(codec, shapes)
+        self.encoding = RowEncoding.of(codec, shapes)
         self._mixes = 0  # in this round; each has its own z
         self._z: dict[int, dict[tuple[int, ...], Tensor]] = defaultdict(dict)
 
@@ -191,7 +191,7 @@ class EncodingChannel(Channel, ABC):
         is_known = np.array([tuple(edge) in z for edge in edges.tolist()], dtype=bool)
         mixed = rows.clone()
         zeros = torch.zeros_like(rows[0])
-        for chosen, encoding in ((~is_known, Encoding()), (is_known, self.encoding)):
+        for chosen, encoding in ((~is_known, RowEncoding()), (is_known, self.encoding)):
             self.exchanges += int(chosen.sum())
             is_here = np.isin(edges[chosen].T.reshape(-1), self.workers)
             if not is_here.any():
@@ -220,7 +220,7 @@ class EncodingChannel(Channel, ABC):
         """Return `rows` as they are sent, and the product of `matrix` with all such rows."""
 
     @abstractmethod
-    def _swap(self, edges: Ints, messages: Tensor, encoding: Encoding) -> tuple[Tensor, Tensor]:
+    def _swap(self, edges: Ints, messages: Tensor, encoding: RowEncoding) -> tuple[Tensor, Tensor]:
         """Carry out `swap` with this encoding."""
 
     @abstractmethod

@@ -32,7 +32,7 @@ def top_k(rows: Tensor, share: float) -> Tensor:
 
 
 @dataclass(frozen=True)
-class Encoding:
+class RowEncoding:
     """Encodes a vector with `codec`, after `top_k` if `share` is below 1.
 
     A vector that is mostly zeros is sent as its other values and their positions, if that is
@@ -43,7 +43,7 @@ class Encoding:
     share: float = 1.0
 
     @classmethod
-    def of(cls, codec: Codec, shapes: Shapes = ()) -> Encoding:
+    def of(cls, codec: Codec, shapes: Shapes = ()) -> RowEncoding:
         """Return the encoding for a codec of the configuration, and a model with these `shapes`."""
         if isinstance(codec, Compressed):
             return _OwnEncoding(codec=codec, tensors=Tensors(shapes))
@@ -106,7 +106,7 @@ class Encoding:
 
 
 @dataclass(frozen=True, kw_only=True)
-class _OwnEncoding(Encoding):
+class _OwnEncoding(RowEncoding):
     """Sends just the bytes of a user's compressor."""
 
     codec: Compressed

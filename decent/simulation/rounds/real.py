@@ -16,7 +16,7 @@ from decent.simulation.rounds.channel import (
     part_sizes,
     weighted_mean,
 )
-from decent.simulation.rounds.encoding import Encoding, numpy_dtype
+from decent.simulation.rounds.encoding import RowEncoding, numpy_dtype
 from decent.worker.codes.codecs import Array, Codec
 from decent.worker.codes.tensors import Shapes
 from decent.worker.parcels import LAST_LABEL
@@ -80,7 +80,7 @@ class RealChannel(EncodingChannel):
             product.add_(row, alpha=float(entries.data[place]))
         return sent[None], product
 
-    def _swap(self, edges: Ints, messages: Tensor, encoding: Encoding) -> tuple[Tensor, Tensor]:
+    def _swap(self, edges: Ints, messages: Tensor, encoding: RowEncoding) -> tuple[Tensor, Tensor]:
         sides, places = np.nonzero((edges == self.me).T)  # in the order of `ends`
         partners = edges[places, 1 - sides].tolist()
         label = self._label("swap", messages.shape[1])

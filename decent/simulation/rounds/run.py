@@ -20,7 +20,7 @@ from decent.simulation import round_names, rounds
 from decent.simulation.rounds.problem import Problem, Round, rounds_to_record
 from decent.simulation.rounds.simulated import Clocks, SimulatedChannel
 from decent.simulation.rounds.steps import WithPeriod
-from decent.simulation.simulated_run import Costs, Watch
+from decent.simulation.simulated_run import RunCosts, Watch
 from decent.simulation.stacked_run import StackedRun
 from decent.topology import Topology, varying
 from decent.topology.edges import check_matrix_size
@@ -192,12 +192,12 @@ class RoundsRun(StackedRun):
         """Whether the method moves values between rows by itself, where no channel sees it."""
         return self.latest.messages > self.channel.exchanges + 0.25
 
-    def costs(self) -> Costs:
+    def costs(self) -> RunCosts:
         """Return the costs so far. The seconds are those of the slowest worker."""
         gradients = self.latest.gradients
         seconds = float(self.clocks.now_s.max())
         sent = None if self._bypasses else float(self.channel.bytes.sum())
-        return Costs(gradients, self.n * gradients, self.latest.messages, seconds, sent)
+        return RunCosts(gradients, self.n * gradients, self.latest.messages, seconds, sent)
 
     def points(self) -> Tensor:
         """Return the parameters of all workers, [n, d]."""

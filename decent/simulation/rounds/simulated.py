@@ -26,7 +26,7 @@ from decent.simulation.rounds.channel import (
     part_sizes,
     weighted_mean,
 )
-from decent.simulation.rounds.encoding import Encoding, numpy_dtype
+from decent.simulation.rounds.encoding import RowEncoding, numpy_dtype
 from decent.topology import Link, Topology
 from decent.worker.codes.codecs import Codec
 from decent.worker.codes.tensors import Shapes
@@ -122,7 +122,7 @@ class SimulatedChannel(EncodingChannel):
         self._send(matrix.senders, matrix.receivers, sizes[matrix.senders])
         return sent, matrix.tensor(rows) @ sent
 
-    def _swap(self, edges: Ints, messages: Tensor, encoding: Encoding) -> tuple[Tensor, Tensor]:
+    def _swap(self, edges: Ints, messages: Tensor, encoding: RowEncoding) -> tuple[Tensor, Tensor]:
         sent, sizes = encoding.round_trip(messages)
         self._send(self.ends(edges), self.ends(edges[:, ::-1]), sizes)
         return sent, sent.roll(len(edges), 0)

@@ -31,7 +31,7 @@ SHOW_S = 5.0
 """the time between two messages of progress"""
 
 
-class Samples(Sequence[Sample]):
+class SampleDatabase(Sequence[Sample]):
     """Training samples in a temporary database, ordered by the hash of their content.
 
     `sources` are the subfolders or files that they come from.
@@ -78,7 +78,7 @@ class Samples(Sequence[Sample]):
 
 def read_samples(
     root: Data, share: float = 1.0, show: Callable[[str], None] = lambda text: None
-) -> Samples:
+) -> SampleDatabase:
     """Read the samples in a file or folder, from a random fraction `share` of its rows.
 
     `show` is called with the progress, if this takes long.
@@ -101,7 +101,7 @@ def read_samples(
                 shown_s = time.perf_counter()
                 show(f"reading {source}: {number:,} rows so far")
 
-    found = Samples(read())
+    found = SampleDatabase(read())
     reasons = reader.skipped.describe()
     if not found and share < 1:
         return read_samples(root, 1.0, show)

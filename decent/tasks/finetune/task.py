@@ -47,7 +47,7 @@ from decent.tasks.finetune.pretrained import (
     show_progress,
 )
 from decent.tasks.finetune.rows import Data, Problems, dataset_bytes, describe_problems, find_data
-from decent.tasks.finetune.samples import SHOW_S, Samples, is_held_out, read_samples
+from decent.tasks.finetune.samples import SHOW_S, SampleDatabase, is_held_out, read_samples
 from decent.tasks.finetune.tokens import Tokens, tokenize
 
 LIBRARIES = ("peft", "transformers")
@@ -71,7 +71,7 @@ USUAL = Lora()
 
 
 @dataclass(eq=False)
-class Settings(Options):
+class FinetuneOptions(Options):
     """The options of the task."""
 
     model: str = ""
@@ -122,14 +122,14 @@ class Finetune:
 
     name = "finetune"
     loss_unit = "nats per token"
-    __signature__ = inspect.signature(Settings)
+    __signature__ = inspect.signature(FinetuneOptions)
 
     def __init__(self, **options: Any) -> None:
-        self.settings = Settings(**options)
+        self.settings = FinetuneOptions(**options)
         for library in LIBRARIES:
             import_extra(library, "task finetune", extra="finetune")
         self._root = find_data(self.settings.data)
-        self._samples: Samples | None = None
+        self._samples: SampleDatabase | None = None
         self._enough = math.inf
         """the windows that a worker needs"""
         self._most_tested: int | None = None
@@ -211,18 +211,18 @@ class Finetune:
         tokens += settings.test_tokens / max(settings.held_out, 0.01)
         return min(1.0, BYTES_PER_TOKEN * tokens / max(1, dataset_bytes(self._root)))
 
-    def _cached_samples(self, share: float) -> Samples:
+    def _cached_samples(self, share: float) -> SampleDatabase:
         """Return the cached samples; the first call reads a fraction `share` of the rows."""
         self._samples = self._samples or self._read_samples(share)
         return self._samples
 
-    def _read_samples(self, share: float) -> Samples:
+    def _read_samples(self, share: float) -> SampleDatabase:
         if share < 1:
             show_progress(f"the run needs only a part of the data: reading {share:.1%} at random")
         return read_samples(self._root, share, show_progress)
 
     def _training_windows(
-        self, samples: Samples, worker: int, workers: int, by_digest: bool
+        self, samples: SampleDatabase, worker: int, workers: int, by_digest: bool
     ) -> PackedSequences:
         """Tokenize and pack a worker's training texts, and warn about dropped data."""
         problems: Problems = Counter()

@@ -25,7 +25,7 @@ NAME_THE_CORNER = (
 
 
 @dataclass
-class Matrix:
+class NamedMatrix:
     """A square matrix whose rows and columns are both in the order of `names`."""
 
     names: list[str]
@@ -94,7 +94,7 @@ class Matrix:
         return graph
 
 
-def find_with_labels(table: Grid) -> Matrix | None:
+def find_with_labels(table: Grid) -> NamedMatrix | None:
     """Return the matrix if the first row and the first column have the same names."""
     top, *rest = table.filled
     header = top.cells
@@ -120,7 +120,7 @@ def find_with_labels(table: Grid) -> Matrix | None:
         return None
     if len(header) == len(top.cells) and len(names) == 2 and not any(map(is_word, names)):
         return None  # three edges, the first without a weight
-    matrix = Matrix(names, [by_name[each] for each in names])
+    matrix = NamedMatrix(names, [by_name[each] for each in names])
     if table.delimiter == " ":
         _check_row_lengths(matrix)
     if not top.cell(0) and _labels_may_be_weights(matrix, rest):
@@ -131,7 +131,7 @@ def find_with_labels(table: Grid) -> Matrix | None:
     return matrix
 
 
-def _labels_may_be_weights(matrix: Matrix, rows: list[Row]) -> bool:
+def _labels_may_be_weights(matrix: NamedMatrix, rows: list[Row]) -> bool:
     """Return whether the table with its labels is a symmetric matrix with a blank diagonal too."""
     if not all(map(number, matrix.names)) or matrix.rows[0].line != rows[0].line:
         return False
@@ -140,7 +140,7 @@ def _labels_may_be_weights(matrix: Matrix, rows: list[Row]) -> bool:
     return all((j, i) in matrix.entries for i, j in matrix.entries)
 
 
-def find_triangle_of_blanks(table: Grid) -> Matrix | None:
+def find_triangle_of_blanks(table: Grid) -> NamedMatrix | None:
     """Return a triangular matrix without names whose blank first row or column is no margin."""
     cells = [cell for row in table.rows for cell in row.cells]
     if bool(table.top) == bool(table.left) or any(map(is_word, cells)):
@@ -157,23 +157,25 @@ def find_triangle_of_blanks(table: Grid) -> Matrix | None:
         return None
     rows = [row._replace(cells=[""] * table.left + row.cells) for row in table.rows]
     n = max(table.top + len(rows), table.left + table.width)
-    return Matrix(_count(0, n), [Row(0, [])] * table.top + rows)
+    return NamedMatrix(_count(0, n), [Row(0, [])] * table.top + rows)
 
 
-def find_by_shape(table: Grid) -> Matrix | None:
+def find_by_shape(table: Grid) -> NamedMatrix | None:
     """Return the matrix if the table is square, but for names in the first row or column."""
     top, *rest = table.filled
     n = table.width
     header = _as_names(top.cells) if len(top.cells) == n else None
     first_column = _as_names([row.cell(0) for row in table.filled])
     if header and len(rest) == n:
-        matrix = Matrix(header, rest)
+        matrix = NamedMatrix(header, rest)
     elif header and all(map(is_word, header)) and rest and _lacks_blank_rows(table):
-        matrix = Matrix(header, table.rows[1:])
+        matrix = NamedMatrix(header, table.rows[1:])
     elif len(table.filled) == n:
-        matrix = Matrix(_names_in_comment(table) or _count(0, n), table.filled)
+        matrix = NamedMatrix(_names_in_comment(table) or _count(0, n), table.filled)
     elif first_column and len(first_column) == n - 1:
-        matrix = Matrix(first_column, [row._replace(cells=row.cells[1:]) for row in table.filled])
+        matrix = NamedMatrix(
+            first_column, [row._replace(cells=row.cells[1:]) for row in table.filled]
+        )
     else:
         return None
     cells = [cell for row in matrix.rows for cell in row.cells]
@@ -207,7 +209,7 @@ def _lacks_blank_rows(table: Grid) -> bool:
     return len(rows) <= table.width and (upper or lower)
 
 
-def _check_row_lengths(matrix: Matrix) -> None:
+def _check_row_lengths(matrix: NamedMatrix) -> None:
     """Raise TopologyError for a row that is cut short, unless all rows end at the diagonal."""
     n = len(matrix.names)
     if all(len(row.cells) == i + 1 for i, row in enumerate(matrix.rows)):

@@ -13,7 +13,7 @@ from torch import nn
 
 from decent.config import Config
 from decent.errors import DamagedFile
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.files.run_folder import RunFolder
 from decent.files.writing import warn_on_os_error, write_atomic
 from decent.model.model_file import load_state
@@ -52,7 +52,7 @@ def restore(world: World, model: nn.Module) -> State:
 def without_peers(world: World) -> World:
     """Return a world that has no peers and no files, and tells the launcher only of errors."""
 
-    def report(status: Status) -> None:
+    def report(status: WorkerStatus) -> None:
         world.report(status if "error" in status else {})
 
     config = Config(workers=1).running(world.config.script)

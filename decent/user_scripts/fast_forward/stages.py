@@ -32,7 +32,7 @@ from decent.user_scripts.fast_forward.writes import ScriptWrites
 from decent.user_scripts.files import untranslated
 from decent.user_scripts.gossip import KEPT, AttachedGossip
 from decent.worker.parts.chooser import PartChooser
-from decent.worker.parts.positions import BEHIND_S, PeerProgress
+from decent.worker.parts.positions import BEHIND_S, PeerPosition
 from decent.worker.wire.messages import NOT_YET, Tenure
 
 STATES = SMALL_STATE, WHOLE_STATE = "", "/"
@@ -252,7 +252,7 @@ class CatchUp:
     def _choose_source(self) -> int | None:
         """Return the peer that has trained longest, or else the one with the newest checkpoint."""
 
-        def has_state(peer: PeerProgress) -> bool:
+        def has_state(peer: PeerPosition) -> bool:
             tenure = peer.part.tenure
             is_in_run = tenure.since < NOT_YET or tenure.stored > self._positions.step
             return is_in_run and not (peer.has_ended or peer.part.last_step)

@@ -80,12 +80,14 @@ def _fit(
     *arguments: Any,
     **options: Any,
 ) -> None:
-    trainer.callbacks = [each for each in trainer.callbacks if not isinstance(each, _StepCallback)]
-    has_gossip = any(isinstance(each, callbacks.EvaluationRecorder) for each in trainer.callbacks)
+    trainer.callbacks = [
+        each for each in trainer.callbacks if not isinstance(each, _LightningCallback)
+    ]
+    has_gossip = any(isinstance(each, callbacks.ValidationRecorder) for each in trainer.callbacks)
     script.turns.wait_until_prepared()  # only the main process calls `prepare_data`
     if has_gossip or not script.is_observed:
         return original(trainer, *arguments, **options)
-    steps = type("Gossip", (_StepCallback, package.Callback), {})(script)
+    steps = type("Gossip", (_LightningCallback, package.Callback), {})(script)
     trainer.callbacks.append(steps)
     with patched_method(package.__name__, trainer.strategy, "training_step", steps.train_on):
         original(trainer, *arguments, **options)
@@ -141,7 +143,7 @@ def _pause_evaluations(trainer: Any) -> ExitStack:
     return stack
 
 
-class _StepCallback(callbacks.EvaluationRecorder):
+class _LightningCallback(callbacks.ValidationRecorder):
     """Lightning callback methods that track the training, and skip other workers' batches."""
 
     def __init__(self, script: ScriptObserver) -> None:

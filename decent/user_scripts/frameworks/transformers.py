@@ -58,10 +58,10 @@ def _train(
     **options: Any,
 ) -> Any:
     present = trainer.callback_handler.callbacks
-    present[:] = [each for each in present if not isinstance(each, _StepCallback)]
+    present[:] = [each for each in present if not isinstance(each, _TrainerCallback)]
     if not script.is_observed or any(isinstance(each, callbacks.Gossip) for each in present):
         return original(trainer, resume_from_checkpoint, *arguments, **options)
-    steps = _StepCallback(script, trainer)
+    steps = _TrainerCallback(script, trainer)
     present.insert(1, steps)  # after the one that says what is due, and before all others
     if not is_main():
         trainer.args.save_strategy = type(trainer.args.save_strategy)("no")
@@ -144,7 +144,7 @@ class _CallbackState:
             setattr(self._callback, name, value)
 
 
-class _StepCallback(callbacks.EvaluationRecorder):
+class _TrainerCallback(callbacks.EvaluationRecorder):
     """A Trainer callback that tracks the training, and skips other workers' batches."""
 
     def __init__(self, script: ScriptObserver, trainer: Any) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from decent.user_scripts.losses.graph import Edge, is_compiled, walk
+from decent.user_scripts.losses.graph import GraphTensor, is_compiled, walk
 
 LEAST_FOR_NORM = 8
 LEAST_FOR_FLAT_NORM = 64
@@ -18,12 +18,12 @@ LEAST_FOR_FLAT_NORM = 64
 
 def has_flat_norm(loss: Tensor, size: int) -> bool:
     """Return whether a `loss` on `size` samples may depend on a flat layer in training mode."""
-    for edge in walk(Edge.of(loss)):
+    for edge in walk(GraphTensor.of(loss)):
         if is_compiled(edge.node):  # which hides its layers
             return True
         # Private, like the names in `graph`. Without it, a frozen layer counts too.
         if "BatchNorm" in edge.node.name() and getattr(edge.node, "_saved_training", True):
-            output = Edge(edge.node)
+            output = GraphTensor(edge.node)
             if len(output.shape) > 1 and output.size <= size * output.shape[1]:
                 return True
     return False

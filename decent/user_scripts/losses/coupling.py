@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from decent.user_scripts.losses import graph
-from decent.user_scripts.losses.graph import Edge
+from decent.user_scripts.losses.graph import GraphTensor
 
 PICKS = 0.1, 0.5, 0.9
 """Which of the values are followed, from the first (0) to the last (1)."""
@@ -23,7 +23,7 @@ MOST_SUMS = 16
 """that are looked into, for each pick"""
 
 
-def couples_samples(terms: Sequence[Edge], samples: int) -> bool:
+def couples_samples(terms: Sequence[GraphTensor], samples: int) -> bool:
     """Return whether `terms` compare some of the `samples` of their batch with each other."""
     for pick in PICKS:
         sums = [(terms[int(pick * len(terms))], 0)]
@@ -34,15 +34,15 @@ def couples_samples(terms: Sequence[Edge], samples: int) -> bool:
 
 
 def _follow_value(
-    start: Edge, index: int, samples: int, pick: float, sums: list[tuple[Edge, int]]
+    start: GraphTensor, index: int, samples: int, pick: float, sums: list[tuple[GraphTensor, int]]
 ) -> bool:
     """Return whether one value of a tensor depends on several samples.
 
     Where it is a further sum over the batch, add one of that sum's values to `sums`.
     """
-    summed = set[Edge]()
+    summed = set[GraphTensor]()
 
-    def passes(edge: Edge, gradient: Tensor) -> bool:
+    def passes(edge: GraphTensor, gradient: Tensor) -> bool:
         if edge.size == 1:
             summed.update(each for each in edge.inputs if each.size > 1)
         elif edge not in summed and len(gradient) > 1 and (gradient == gradient[:1]).all():
@@ -59,7 +59,7 @@ def _follow_value(
     return False
 
 
-def _unit_vector(edge: Edge, index: int) -> Tensor:
+def _unit_vector(edge: GraphTensor, index: int) -> Tensor:
     metadata = edge.node._input_metadata[edge.number]
     vector = torch.zeros(edge.size, dtype=metadata.dtype, device=metadata.device)
     vector[index] = 1

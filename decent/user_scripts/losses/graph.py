@@ -26,14 +26,14 @@ DEPTH = 32
 """operations through which a gradient is followed"""
 
 
-class Edge(NamedTuple):
+class GraphTensor(NamedTuple):
     """A tensor in the graph: the result with this `number` of the operation `node`."""
 
     node: Any
     number: int = 0
 
     @classmethod
-    def of(cls, tensor: Tensor) -> Edge:
+    def of(cls, tensor: Tensor) -> GraphTensor:
         return cls(tensor.grad_fn, tensor.output_nr)
 
     @property
@@ -46,15 +46,15 @@ class Edge(NamedTuple):
         return math.prod(self.shape)
 
     @property
-    def inputs(self) -> list[Edge]:
+    def inputs(self) -> list[GraphTensor]:
         """The operands that need a gradient."""
-        return [Edge(*each) for each in self.node.next_functions if each[0] is not None]
+        return [GraphTensor(*each) for each in self.node.next_functions if each[0] is not None]
 
 
-def walk(start: Edge) -> Iterator[Edge]:
+def walk(start: GraphTensor) -> Iterator[GraphTensor]:
     """Yield each tensor in the graph of `start` once."""
     left = [start] if start.node else []
-    seen = set[Edge]()
+    seen = set[GraphTensor]()
     while left:
         edge = left.pop()
         if edge not in seen:
@@ -65,7 +65,9 @@ def walk(start: Edge) -> Iterator[Edge]:
 
 def leaves(loss: Tensor) -> Iterator[Tensor]:
     """Return the tensors that get a gradient from `loss`."""
-    return (each.node.variable for each in walk(Edge.of(loss)) if hasattr(each.node, "variable"))
+    return (
+        each.node.variable for each in walk(GraphTensor.of(loss)) if hasattr(each.node, "variable")
+    )
 
 
 def factor_of(node: Any) -> float | None:
@@ -90,12 +92,12 @@ def factor_of(node: Any) -> float | None:
     return float(abs(value))
 
 
-def is_weight(edge: Edge) -> bool:
+def is_weight(edge: GraphTensor) -> bool:
     """Return whether a tensor is a parameter, or is computed from parameters alone."""
     return _largest_parameter(edge, WEIGHT_DEPTH) > 0
 
 
-def _largest_parameter(edge: Edge, depth: int) -> int:
+def _largest_parameter(edge: GraphTensor, depth: int) -> int:
     if not edge.inputs:
         return edge.size
     if not depth or LAYERS.search(edge.node.name()) or is_custom(edge.node):
@@ -145,7 +147,7 @@ def _has_hook(node: Any, name: str) -> bool:
     return False
 
 
-def is_model_output(edge: Edge) -> bool:
+def is_model_output(edge: GraphTensor) -> bool:
     """Return whether a tensor comes from a layer of the model, so that the loss begins after it."""
     if "BatchNorm" in edge.node.name() or is_opaque(edge.node):
         return True
@@ -153,14 +155,14 @@ def is_model_output(edge: Edge) -> bool:
 
 
 @torch.no_grad()
-def step_back(node: Any, gradients: Mapping[int, Tensor]) -> list[tuple[Edge, Tensor]]:
+def step_back(node: Any, gradients: Mapping[int, Tensor]) -> list[tuple[GraphTensor, Tensor]]:
     """Return the gradients of a node's operands, except of weights, from those of its results."""
     results = node(*(gradients.get(k) for k in range(len(node._input_metadata))))
     if not isinstance(results, tuple):
         results = (results,)
     found = []
     for (operand, number), gradient in zip(node.next_functions, results, strict=True):
-        edge = Edge(operand, number)
+        edge = GraphTensor(operand, number)
         if operand is not None and gradient is not None and not is_weight(edge):
             dtype = operand._input_metadata[number].dtype
             found.append((edge, gradient.sum_to_size(edge.shape).to(dtype)))
@@ -168,8 +170,8 @@ def step_back(node: Any, gradients: Mapping[int, Tensor]) -> list[tuple[Edge, Te
 
 
 def flow(
-    start: Edge, gradient: Tensor, passes: Callable[[Edge, Tensor], bool]
-) -> Iterator[tuple[Edge, Tensor]]:
+    start: GraphTensor, gradient: Tensor, passes: Callable[[GraphTensor, Tensor], bool]
+) -> Iterator[tuple[GraphTensor, Tensor]]:
     """Follow a `gradient` towards the model, and yield it wherever it stops.
 
     It stops at the model's outputs, and at each tensor that fails `passes`.
@@ -190,7 +192,7 @@ def flow(
 def saved_data(loss: Tensor) -> list[Tensor]:
     """Return the inputs that the model's first layers have saved, and the targets of the loss."""
     found = []
-    for edge in walk(Edge.of(loss)):
+    for edge in walk(GraphTensor.of(loss)):
         names = ["_saved_target"]
         if LAYERS.search(edge.node.name()) and all(map(is_weight, edge.inputs)):
             names = [name for name in dir(edge.node) if name.startswith("_saved_")]

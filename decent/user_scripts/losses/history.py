@@ -6,8 +6,8 @@ import math
 from statistics import median
 
 from decent.user_scripts.losses import scale
-from decent.user_scripts.losses.scale import Reading, Scale
-from decent.user_scripts.losses.terms import Group
+from decent.user_scripts.losses.scale import Scale, TermWeights
+from decent.user_scripts.losses.terms import TermGroup
 
 COMPARISONS = 6
 """batches that are compared with the largest one"""
@@ -31,7 +31,7 @@ class TermHistory:
         self._earlier = earlier
         self._batches = 0
         self._has_failed = False
-        self._reference: Reading | None = None
+        self._reference: TermWeights | None = None
         self._comparisons: list[Scale] = []
         self._growths: list[tuple[float, float]] = []
         self._factors: dict[int, tuple[int, list[float]]] = {}  # the latest, by the batch's size
@@ -50,7 +50,7 @@ class TermHistory:
         """True once the terms were in enough batches for all comparisons, whatever their sizes."""
         return self._batches > COMPARISONS
 
-    def follow(self, group: Group, samples: int) -> TermHistory:
+    def follow(self, group: TermGroup, samples: int) -> TermHistory:
         """Note the factors of `group`. Return a new history if they have jumped, or else this."""
         self._batches += 1
         count = len(group.edges)
@@ -73,7 +73,7 @@ class TermHistory:
             return not self._is_settled
         return not math.isclose(samples, known.samples, rel_tol=3 * scale.TOLERANCE)
 
-    def add(self, reading: Reading | None) -> None:
+    def add(self, reading: TermWeights | None) -> None:
         """Compare `reading` with the largest batch so far. It is None if it has failed."""
         known = self._reference
         if reading is None:

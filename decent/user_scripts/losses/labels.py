@@ -12,9 +12,9 @@ from torch import Tensor
 
 from decent.model.device_copies import LateReader
 from decent.user_scripts.losses import graph
-from decent.user_scripts.losses.graph import Edge
+from decent.user_scripts.losses.graph import GraphTensor
 from decent.user_scripts.losses.scale import TORCH_MEAN, uniform_weights
-from decent.user_scripts.losses.terms import Group
+from decent.user_scripts.losses.terms import TermGroup
 
 REMEMBERED = 96
 """parts whose numbers of labels stand for those of the other workers"""
@@ -38,7 +38,7 @@ class LabelCounts:
         self._empty += count
         self._counts += [0.0] * count
 
-    def add(self, loss: Tensor, groups: Sequence[Group], may_vary: bool) -> None:
+    def add(self, loss: Tensor, groups: Sequence[TermGroup], may_vary: bool) -> None:
         """Count the `loss` of a part, and leave it out if a lack of labels has made it NaN.
 
         That waits for a GPU only if the number of labels `may_vary`, or the `groups` of terms or
@@ -60,7 +60,7 @@ class LabelCounts:
             self._latest_value = value
         self._empty += self._is_empty
 
-    def factor(self, term: Group, size: int, whole: int, is_counted: bool) -> float:
+    def factor(self, term: TermGroup, size: int, whole: int, is_counted: bool) -> float:
         """Return the weight of the latest part, which has `size` samples of a `whole` batch.
 
         If its `term` is a mean over labels, that is its expected share of the batch's labels,
@@ -80,7 +80,7 @@ class LabelCounts:
         return 1.0
 
 
-def _replace_if_all_ignored(loss: Tensor, groups: Sequence[Group], value: float) -> None:
+def _replace_if_all_ignored(loss: Tensor, groups: Sequence[TermGroup], value: float) -> None:
     """Let the device set `loss` to `value` if a cross-entropy has ignored all labels.
 
     Such a loss is NaN, but its gradient is 0.
@@ -92,7 +92,7 @@ def _replace_if_all_ignored(loss: Tensor, groups: Sequence[Group], value: float)
                 loss.data.masked_fill_((count == 0).to(loss.device), value)
 
 
-def _divisor(term: Group) -> float:
+def _divisor(term: TermGroup) -> float:
     """Return the number by which a loss divides the sum of the values of its only `term`."""
     [edge] = term.edges
     count = 1.0
@@ -107,7 +107,7 @@ def _leave_out_empty_means(loss: Tensor) -> bool:
     """Give a mean over no values the gradient 0. Return whether `loss` has such a mean."""
     empty = []
 
-    def passes(edge: Edge, gradient: Tensor) -> bool:
+    def passes(edge: GraphTensor, gradient: Tensor) -> bool:
         if graph.is_opaque(edge.node):
             return False
         divides = edge.node.name().startswith("Div")
@@ -117,7 +117,7 @@ def _leave_out_empty_means(loss: Tensor) -> bool:
             empty.append(edge.node)
         return uniform_weights(gradient) is not None
 
-    for _ in graph.flow(Edge.of(loss), torch.ones_like(loss), passes):
+    for _ in graph.flow(GraphTensor.of(loss), torch.ones_like(loss), passes):
         pass
     for node in empty:
         node.register_hook(_finite_gradients)

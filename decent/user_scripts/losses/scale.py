@@ -17,8 +17,8 @@ import torch
 from torch import Tensor
 
 from decent.user_scripts.losses import graph
-from decent.user_scripts.losses.graph import Edge
-from decent.user_scripts.losses.terms import Group, Terms
+from decent.user_scripts.losses.graph import GraphTensor
+from decent.user_scripts.losses.terms import LossTerms, TermGroup
 
 TORCH_MEAN = 1
 """torch's number for reduction="mean"; 0 is "none\""""
@@ -60,17 +60,17 @@ class Weights:
             yield from each
 
 
-class Reading:
+class TermWeights:
     """The weights in one `group` of the `terms` of a `loss`, on a batch of so many `samples`."""
 
-    def __init__(self, loss: Tensor, terms: Terms, group: Group, samples: int) -> None:
+    def __init__(self, loss: Tensor, terms: LossTerms, group: TermGroup, samples: int) -> None:
         self.samples = samples
         self.value = loss.item()
         self.factors = group.factors
         self.has_pairs = False
         """whether a tensor has both a row and a column for each sample"""
         self.is_weight = all(map(graph.is_weight, group.edges))
-        start = Edge.of(loss), torch.ones_like(loss)
+        start = GraphTensor.of(loss), torch.ones_like(loss)
         reached = dict(graph.flow(*start, lambda edge, _: edge in terms.combining))
         self.is_opaque = any(e not in reached or graph.is_opaque(e.node) for e in group.edges)
         """whether compiled code, or a custom function, reduces the samples"""
@@ -110,11 +110,11 @@ class Reading:
             for term in self.terms
         )
 
-    def has_shapes_of(self, other: Reading) -> bool:
+    def has_shapes_of(self, other: TermWeights) -> bool:
         """Return whether the terms were computed from tensors of the same shapes in `other`."""
         return self._shapes is not None and self._shapes == other._shapes
 
-    def _read(self, edge: Edge, gradient: Tensor, seen: set[Edge]) -> Weights | None:
+    def _read(self, edge: GraphTensor, gradient: Tensor, seen: set[GraphTensor]) -> Weights | None:
         weights = uniform_weights(gradient)
         if weights is None or not weights.count or edge in seen or len(seen) > graph.DEPTH:
             return weights
@@ -145,7 +145,7 @@ def uniform_weights(gradient: Tensor) -> Weights | None:
     return Weights(float(weight), count) if (sizes == weight).count_nonzero() == count else None
 
 
-def compare(first: Reading, second: Reading) -> Scale:
+def compare(first: TermWeights, second: TermWeights) -> Scale:
     """Return the scale that a group of terms shows on two batches of different sizes."""
     ratio = second.samples / first.samples
     if first.has_shapes_of(second):
@@ -211,7 +211,7 @@ def combine(scales: Collection[Scale]) -> Scale:
     return shown.pop() if len(shown) == 1 else Scale.UNCLEAR
 
 
-def growth(first: Reading, second: Reading) -> tuple[float, float]:
+def growth(first: TermWeights, second: TermWeights) -> tuple[float, float]:
     """Estimate the power of the batch's size with which a loss grows: 0 for means, 1 for sums.
 
     One estimate is from its values, and one from its weights. Both depend on the data.

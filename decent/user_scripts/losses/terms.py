@@ -15,7 +15,7 @@ from functools import cache
 from torch import Tensor
 
 from decent.user_scripts.losses import graph
-from decent.user_scripts.losses.graph import Edge
+from decent.user_scripts.losses.graph import GraphTensor
 
 DEPTH = 8
 """operations before a term that tell it from others"""
@@ -26,10 +26,10 @@ LAYOUT = re.compile(
 
 
 @dataclass
-class Group:
+class TermGroup:
     """The terms of a loss that have the same operations, such as those of a loop over samples."""
 
-    edges: list[Edge] = field(default_factory=list)
+    edges: list[GraphTensor] = field(default_factory=list)
     factors: list[float] = field(default_factory=list)
     """by which the loss multiplies each of them"""
     inner_factors: set[float] = field(default_factory=set)
@@ -38,17 +38,17 @@ class Group:
     """whether one of them has an empty tensor, or divides by 0"""
 
 
-class Terms:
+class LossTerms:
     """The scalars into which a `loss` reduces tensors, except those that it multiplies by 0."""
 
     def __init__(self, loss: Tensor) -> None:
-        self.groups: dict[Hashable, Group] = {}
+        self.groups: dict[Hashable, TermGroup] = {}
         """by their operations"""
-        self.combining = set[Edge]()
+        self.combining = set[GraphTensor]()
         """the tensors between the terms and the loss"""
-        scalars = set[Edge]()
+        scalars = set[GraphTensor]()
         seen = set[Hashable]()
-        left = [(Edge.of(loss), frozenset[str](), 1.0)] if loss.grad_fn else []
+        left = [(GraphTensor.of(loss), frozenset[str](), 1.0)] if loss.grad_fn else []
         while left:
             edge, path, factor = left.pop()
             if (edge, path) in seen:
@@ -63,9 +63,9 @@ class Terms:
                     path |= {edge.node.name()}
                 left += [(each, path, factor * (own or 1)) for each in inputs[::-1]]
 
-    def _add(self, term: Edge, path: frozenset[str], factor: float) -> None:
+    def _add(self, term: GraphTensor, path: frozenset[str], factor: float) -> None:
         operations, inner_factors, is_empty = _describe(term)
-        group = self.groups.setdefault((path, operations), Group())
+        group = self.groups.setdefault((path, operations), TermGroup())
         group.edges.append(term)
         group.factors.append(factor)
         group.inner_factors |= inner_factors
@@ -92,11 +92,11 @@ def _is_layer(name: str) -> bool:
     return bool(graph.LAYERS.search(name)) or "LayerNorm" in name
 
 
-def _holds_scalars(edge: Edge, known: set[Edge]) -> bool:
+def _holds_scalars(edge: GraphTensor, known: set[GraphTensor]) -> bool:
     """Return whether a tensor is a scalar, or a vector of such. If so, it becomes `known`."""
     if edge in known:
         return True
-    found = set[Edge]()
+    found = set[GraphTensor]()
     left = [edge]
     while left:
         each = left.pop()
@@ -111,7 +111,7 @@ def _holds_scalars(edge: Edge, known: set[Edge]) -> bool:
     return True
 
 
-def _describe(term: Edge) -> tuple[frozenset[Hashable], set[float], bool]:
+def _describe(term: GraphTensor) -> tuple[frozenset[Hashable], set[float], bool]:
     """Return the last operations before a term, back to the model, the factors among them, and
     whether one of their tensors is empty."""
     operations = set[Hashable]()

@@ -12,8 +12,8 @@ from decent.user_scripts.losses.batch_norm import has_flat_norm
 from decent.user_scripts.losses.coupling import couples_samples
 from decent.user_scripts.losses.history import TermHistory
 from decent.user_scripts.losses.labels import LabelCounts
-from decent.user_scripts.losses.scale import Reading, Scale
-from decent.user_scripts.losses.terms import Group, Terms
+from decent.user_scripts.losses.scale import Scale, TermWeights
+from decent.user_scripts.losses.terms import LossTerms, TermGroup
 
 CALLS = 4
 """backward passes on one batch that are told apart, such as those of a GAN"""
@@ -82,7 +82,7 @@ class LossTracker:
         if self._batches == 1:
             self.has_flat_norm |= has_flat_norm(loss, size)
         call = min(call, CALLS - 1)
-        terms = Terms(loss)
+        terms = LossTerms(loss)
         if not terms.groups or whole < 2:
             return 1.0
         histories = [self._measure(loss, terms, call, key, size, whole) for key in terms.groups]
@@ -117,7 +117,7 @@ class LossTracker:
         self._name(SKIPPED)
 
     def _measure(
-        self, loss: Tensor, terms: Terms, call: int, key: Hashable, size: int, whole: int
+        self, loss: Tensor, terms: LossTerms, call: int, key: Hashable, size: int, whole: int
     ) -> TermHistory:
         """Return what is known of one group of `terms`, after it was measured if that is due."""
         group = terms.groups[key]
@@ -128,7 +128,7 @@ class LossTracker:
         is_due = size < whole or self._batches <= 1 or history.awaited_until is not None
         if is_due and history.needs_reading(size):
             try:
-                history.add(Reading(loss, terms, group, size))
+                history.add(TermWeights(loss, terms, group, size))
             except Exception:  # such as a lack of memory, or a sparse gradient
                 history.add(None)
         if size > history.probed_size and self._stated == "auto" and not history.ignores_batch:
@@ -141,7 +141,7 @@ class LossTracker:
         self._judge(history, terms)
         return history
 
-    def _judge(self, history: TermHistory, terms: Terms) -> None:
+    def _judge(self, history: TermHistory, terms: LossTerms) -> None:
         """Ask for whole batches if the comparisons of a term show that parts are not safe.
 
         A wrong guess for the only term of a loss changes the length of its steps. Among several
@@ -152,7 +152,7 @@ class LossTracker:
             self.is_unclear |= history.scale is Scale.MIXED
             self.is_unclear |= history.scale is Scale.UNCLEAR and not terms.are_alike
 
-    def _review_part(self, history: TermHistory, terms: Terms, size: int) -> None:
+    def _review_part(self, history: TermHistory, terms: LossTerms, size: int) -> None:
         """Let a new term ask for another size, and name how its part may differ from the whole."""
         if history.awaited_until is None:
             is_plain = self._batches <= 1 and history.scale is Scale.MEAN  # in the first batch
@@ -172,7 +172,7 @@ class LossTracker:
                 kind, other = ("sum", "mean") if self._power(history, terms) else ("mean", "sum")
                 self._name(ASSUMED.format(why=why, kind=kind, other=other))
 
-    def _power(self, history: TermHistory, terms: Terms) -> int:
+    def _power(self, history: TermHistory, terms: LossTerms) -> int:
         """Return the power of the batch's size with which a term is taken to grow."""
         if not history.ignores_batch:
             if self._stated != "auto":
@@ -186,7 +186,7 @@ class LossTracker:
             self.differences.append(difference)
 
 
-def _multiply_gradients(group: Group, factor: float) -> None:
+def _multiply_gradients(group: TermGroup, factor: float) -> None:
     for term in group.edges:
         if (KEY, term.number) not in term.node.metadata:
             term.node.metadata[KEY, term.number] = factor

@@ -9,7 +9,7 @@ from decent.worker.codes import dense, factors, sparse
 from decent.worker.codes.common import CommonModel, Vector
 from decent.worker.codes.dense import Changes
 from decent.worker.codes.tensors import Tensors
-from decent.worker.costs import Costs, run_here
+from decent.worker.costs import WorkCosts, run_here
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 
@@ -43,7 +43,9 @@ class Coder:
     def __init__(self, model: CommonModel, tensors: Tensors) -> None:
         self.has_factors = model.run is not None and tensors.are_mostly_wide
         self.blocks = [*map(tensors.blocks_in, model.spans)]
-        self._encoders = [factors.Encoder(each, model.run or run_here) for each in self.blocks]
+        self._encoders = [
+            factors.FactorEncoder(each, model.run or run_here) for each in self.blocks
+        ]
         self._model = model
 
     def in_factors(self, piece: int, changes: Changes, bits: float, unit: float) -> Coded | None:
@@ -76,7 +78,7 @@ class Coder:
         return dense.decode(layers, payload, self._model.size(piece))
 
 
-def bits_of_factors(signs_s: float, least_s: float, costs: Costs, values: float) -> float:
+def bits_of_factors(signs_s: float, least_s: float, costs: WorkCosts, values: float) -> float:
     """Return the bits that a round in factors may take for each value; 0 to send signs.
 
     A round in signs would take `signs_s` on the link, and no round is shorter than `least_s`. In

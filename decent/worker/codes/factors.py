@@ -168,7 +168,7 @@ def _no_product(block: Block) -> tuple[object, ...]:
     return *Factors.zeros(block)[1:], np.float32(0), np.float32(0)
 
 
-class Encoder:
+class FactorEncoder:
     """Encodes one difference after the other, for a piece with these `blocks`."""
 
     def __init__(self, blocks: Sequence[Block], run: RunLoop = run_here) -> None:

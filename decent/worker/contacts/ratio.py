@@ -11,7 +11,7 @@ import math
 from collections import Counter
 
 from decent.worker.context import Context
-from decent.worker.pairs.exchanges import Exchanges
+from decent.worker.pairs.exchanges import PairExchanges
 from decent.worker.peers.peer import Peers
 from decent.worker.progress import ProgressTracker
 from decent.worker.step_wait import StepWait
@@ -29,7 +29,7 @@ class RatioWait(StepWait):
     """The waits of a worker whose `pairs` have to keep up with its steps."""
 
     def __init__(
-        self, context: Context, peers: Peers, progress: ProgressTracker, pairs: Exchanges
+        self, context: Context, peers: Peers, progress: ProgressTracker, pairs: PairExchanges
     ) -> None:
         super().__init__(context, peers, progress)
         self.limit_s = LONGEST_S

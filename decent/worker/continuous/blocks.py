@@ -37,7 +37,7 @@ REMNANT = 1e-3
 """A sum is forgotten when this share of it is left, and nothing more was proposed."""
 
 
-class Block(NamedTuple):
+class Stripe(NamedTuple):
     """A strided shard of the model piece `piece`: every k-th value, starting at `offset`."""
 
     piece: int
@@ -66,41 +66,41 @@ class ModelBlocks:
         self._common = common
         self._workers = workers
 
-    def of_piece(self, piece: int) -> list[Block]:
+    def of_piece(self, piece: int) -> list[Stripe]:
         """Return the blocks into which one piece of the model is split."""
-        return [Block(piece, k) for k in range(min(self.per_piece, self._common.size(piece)))]
+        return [Stripe(piece, k) for k in range(min(self.per_piece, self._common.size(piece)))]
 
-    def size(self, block: Block) -> int:
+    def size(self, block: Stripe) -> int:
         """Return the number of values in a block."""
         return len(range(block.offset, self._common.size(block.piece), self.per_piece))
 
-    def id_of(self, block: Block) -> int:
+    def id_of(self, block: Stripe) -> int:
         """Return the id of a block in messages. Lower ids stand for whole pieces of the model."""
         return len(self._common.spans) + block.piece * self.per_piece + block.offset
 
-    def find_by_id(self, number: int) -> Block:
+    def find_by_id(self, number: int) -> Stripe:
         """Return the block that a message names. Raises ProtocolError for an unknown number."""
         pieces = len(self._common.spans)
-        block = Block(*divmod(number - pieces, self.per_piece))
+        block = Stripe(*divmod(number - pieces, self.per_piece))
         if not 0 <= block.piece < pieces:
             raise ProtocolError("malformed update: it names a block that the model does not have")
         return block
 
-    def collector(self, block: Block, collectors: Sequence[int]) -> int:
+    def collector(self, block: Stripe, collectors: Sequence[int]) -> int:
         """Return the worker that aggregates `block`: its owner, or else one of `collectors`."""
         number = self.id_of(block)
         own = number % self._workers
         return own if own in collectors else collectors[number % len(collectors)]
 
-    def decode(self, block: Block, layers: Sequence[Layer], payload: Array) -> sparse.SparseVector:
+    def decode(self, block: Stripe, layers: Sequence[Layer], payload: Array) -> sparse.SparseVector:
         """Decode a sparse update of `block`. Raises ProtocolError if it is malformed."""
         return sparse.decode(layers, payload, self.size(block))
 
-    def to_piece_indices(self, block: Block, vector: sparse.SparseVector) -> sparse.SparseVector:
+    def to_piece_indices(self, block: Stripe, vector: sparse.SparseVector) -> sparse.SparseVector:
         """Convert a sparse vector's indices from a block to the model piece that contains it."""
         return vector._replace(positions=vector.positions * self.per_piece + block.offset)
 
-    def start(self, block: Block) -> int:
+    def start(self, block: Stripe) -> int:
         """Return a block's approximate offset in the model, as if blocks were contiguous."""
         shortest = self._common.size(block.piece) // self.per_piece
         return int(self._common.spans[block.piece].start) + block.offset * shortest
@@ -120,7 +120,7 @@ class BlockSums:
     """Accumulates the workers' updates for the blocks that this worker aggregates."""
 
     def __init__(self, blocks: ModelBlocks) -> None:
-        self.of_block: dict[Block, BlockSum] = {}
+        self.of_block: dict[Stripe, BlockSum] = {}
         """in the order in which they are sent"""
         self._blocks = blocks
 
@@ -134,7 +134,7 @@ class BlockSums:
         """The total number of parameters in the blocks with accumulated updates."""
         return sum(each.values.size for each in self.of_block.values())
 
-    def add(self, block: Block, proposal: sparse.SparseVector, now_s: float) -> None:
+    def add(self, block: Stripe, proposal: sparse.SparseVector, now_s: float) -> None:
         """Add a worker's sparse update to the accumulated sum of `block`."""
         if block not in self.of_block:
             self.of_block[block] = BlockSum(np.zeros(self._blocks.size(block), np.float32), now_s)
@@ -142,7 +142,7 @@ class BlockSums:
         total.values[proposal.positions] += proposal.integers * UNIT
         total.full_norm = None
 
-    def subtract(self, block: Block, sent: sparse.SparseVector | None, due_s: float) -> None:
+    def subtract(self, block: Stripe, sent: sparse.SparseVector | None, due_s: float) -> None:
         """Subtract what was `sent` from a block's sum, and schedule the remainder for `due_s`."""
         total = self.of_block.pop(block)
         if sent is None:
@@ -160,4 +160,4 @@ class BlockSums:
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue from a checkpoint."""
         for piece, offset, values in state["sums"]:
-            self.of_block[Block(piece, offset)] = BlockSum(values.copy(), -math.inf)
+            self.of_block[Stripe(piece, offset)] = BlockSum(values.copy(), -math.inf)

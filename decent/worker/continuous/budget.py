@@ -9,7 +9,7 @@ from typing import NamedTuple
 from decent.worker.codes import dense, sparse
 from decent.worker.codes.coder import bits_of_factors
 from decent.worker.continuous.replica import PeerState, Replica
-from decent.worker.costs import Costs
+from decent.worker.costs import WorkCosts
 
 MOST_BITS = 2.0
 """the maximum bits per parameter in one round. That sends half of the values, and leaves a tenth of
@@ -36,17 +36,17 @@ RECEIVE_WORK = 0.4
 """the work for a peer's update in factors, as a share of that for an own one or an exchange"""
 BOUND_STEPS = 3
 """The user is told if the link or the processor needs more steps for one bit of each value."""
-ASSUMED = Costs()
+ASSUMED = WorkCosts()
 SENT_VALUE_S = ASSUMED.sparse_s / SPARSE_LOAD
 """what a sparse round needs for each sent value, if costs are not measured"""
 
 
-def shortest_round_s(values: int, workers: int, costs: Costs = ASSUMED) -> float:
+def shortest_round_s(values: int, workers: int, costs: WorkCosts = ASSUMED) -> float:
     """Return the minimum duration of a round of sparse updates, which limits the CPU load."""
     return max(WORKER_S * workers, costs.scan_s / SCAN_LOAD * values)
 
 
-def dense_work_s(values: int, workers: int, costs: Costs = ASSUMED) -> float:
+def dense_work_s(values: int, workers: int, costs: WorkCosts = ASSUMED) -> float:
     """Return the time that a processor needs for a round of dense updates."""
     return values * (costs.send_s + (workers - 1) * costs.receive_s)
 

@@ -10,7 +10,7 @@ import numpy as np
 from decent.worker.codes.coder import Coded
 from decent.worker.codes.common import UNIT, WIDER
 from decent.worker.codes.sparse import EncodedVector
-from decent.worker.continuous.blocks import Block
+from decent.worker.continuous.blocks import Stripe
 from decent.worker.continuous.history import StoredUpdate
 from decent.worker.continuous.replica import Replica
 from decent.worker.slots import Array
@@ -47,7 +47,7 @@ class Outbox:
         self._replica.apply(entry, encoded.vector, weight)
         self._send_to_all(entry, rate)
 
-    def send_sum(self, block: Block, encoded: EncodedVector, rate: float) -> None:
+    def send_sum(self, block: Stripe, encoded: EncodedVector, rate: float) -> None:
         """Add a block's aggregated updates to the common model, here and at all peers."""
         entry = self._next_entry(self._replica.blocks.id_of(block), encoded.layers, encoded.payload)
         self._replica.apply(entry, self._replica.blocks.to_piece_indices(block, encoded.vector))
@@ -55,7 +55,7 @@ class Outbox:
 
     def send_to_collectors(
         self,
-        proposals: Mapping[Block, EncodedVector],
+        proposals: Mapping[Stripe, EncodedVector],
         collectors: Sequence[int],
         weight: float,
         rate: float,
@@ -83,7 +83,9 @@ class Outbox:
         self._reserve_uplink_time(nbytes, nbytes / (len(collectors) - 1) / rate)
         self._record_sent_changes(proposals, weight)
 
-    def _record_sent_changes(self, proposals: Mapping[Block, EncodedVector], weight: float) -> None:
+    def _record_sent_changes(
+        self, proposals: Mapping[Stripe, EncodedVector], weight: float
+    ) -> None:
         replica = self._replica
         vectors = [
             replica.blocks.to_piece_indices(block, each.vector) for block, each in proposals.items()

@@ -17,7 +17,7 @@ from decent.worker.codes.dense import Changes
 from decent.worker.codes.sparse import SparseVector
 from decent.worker.codes.tensors import Tensors
 from decent.worker.context import Context
-from decent.worker.continuous.blocks import LEAST_COLLECTORS, Block, BlockSums, ModelBlocks
+from decent.worker.continuous.blocks import LEAST_COLLECTORS, BlockSums, ModelBlocks, Stripe
 from decent.worker.continuous.breaks import PeerOutages
 from decent.worker.continuous.drift import DriftCorrection, ErrorFeedback
 from decent.worker.continuous.held import HeldPart, HeldParts
@@ -53,7 +53,7 @@ class PeerState:
     status_s: float = -math.inf  # when it was sent, by this worker's clock
     meter: DelayMeter = field(default_factory=DelayMeter)
     link: LinkRate = field(default_factory=LinkRate)
-    proposals: dict[Block, int] = field(default_factory=dict)  # the `seq` of its latest ones
+    proposals: dict[Stripe, int] = field(default_factory=dict)  # the `seq` of its latest ones
     is_ignored: bool = False  # its model is behind, or its history has forked
 
     @property
@@ -183,7 +183,7 @@ class Replica:
             positions, values = self.proposed.pop(piece)
             self.slots.add_sparse(positions + self.common.spans[piece].start, -values)
 
-    def accumulate_block_update(self, origin: int, block: Block, proposal: SparseVector) -> None:
+    def accumulate_block_update(self, origin: int, block: Stripe, proposal: SparseVector) -> None:
         """Accumulate the update that worker `origin` sent for a block that is aggregated here."""
         self.sums.add(block, proposal, self.context.now_s)
         positions = proposal.positions + self.blocks.start(block)

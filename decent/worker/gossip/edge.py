@@ -66,7 +66,7 @@ class Half(NamedTuple):
 
 
 @dataclass
-class Piece:
+class EdgePiece:
     """The state of one piece of the model on an edge."""
 
     number: int = 0
@@ -113,13 +113,13 @@ class EdgeModel:
             self.z.keep_matrices_whole(tensors)
         self._coder = Coder(self.z, tensors)
         self.generation = 0
-        self.pieces = [Piece() for _ in self.z.spans]
+        self.pieces = [EdgePiece() for _ in self.z.spans]
 
     def begin_generation(self, generation: int) -> None:
         """Forget z and all exchanges."""
         self.generation = generation
         self.z.clear()
-        self.pieces = [Piece(distance=math.inf) for _ in self.z.spans]
+        self.pieces = [EdgePiece(distance=math.inf) for _ in self.z.spans]
 
     def on_break(self) -> None:
         """Note that the edge has had no exchange for a while."""
@@ -207,7 +207,7 @@ class EdgeModel:
         return half._replace(terms=msgspec.structs.replace(terms, left=min(1.0, left)))
 
     def _approach(self, changes: Changes, before: float) -> tuple[Changes, float | None]:
-        """Return what to send while z approaches the model, and the new `Piece.distance`."""
+        """Return what to send while z approaches the model, and the new `EdgePiece.distance`."""
         if not self.has_dense_code:
             return changes, changes.norm if changes.norm < SETTLED * before else None
         starts = range(0, changes.values.size, m.GROUP)
@@ -310,7 +310,7 @@ class EdgeModel:
                 each and self.decode(piece, msgspec.convert(each[0], m.Terms), each[1])
                 for each in stored
             )
-            self.pieces[piece] = Piece(number, sent, previous, distance, distances)
+            self.pieces[piece] = EdgePiece(number, sent, previous, distance, distances)
 
 
 def _in_thirds(values: Array, largest: Array) -> Changes:

@@ -28,7 +28,7 @@ from decent.worker.codes.codecs import RAW_DEFLATE, DType, EncodedChunk
 from decent.worker.codes.common import LARGEST, UNIT, CommonModel
 from decent.worker.continuous.replica import Replica
 from decent.worker.gossip.exchanges import EdgeGossip
-from decent.worker.means.encoding import Encoding
+from decent.worker.means.encoding import MeanEncoding
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 from decent.worker.wire.messages import GROUP
@@ -53,7 +53,7 @@ SLOW = 1 / 3
 """an edge is slow if it has had less than this share of the rounds of a worker's fastest one"""
 
 
-class Grid:
+class RoundingGrid:
     """The multiples of `steps`, counted from those that are nearest to `z`."""
 
     def __init__(self, z: Array, steps: Array) -> None:
@@ -76,7 +76,7 @@ class Grid:
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
-class GridEncoding(Encoding, ABC):
+class GridEncoding(MeanEncoding, ABC):
     """The compression of a mean in which both ends of a link know a vector z near the models."""
 
     @abstractmethod
@@ -106,7 +106,7 @@ class GridEncoding(Encoding, ABC):
     def payload_for(
         self, peer: int, values: Array, span: slice, coded: Array, agreed: int
     ) -> Array:
-        grid = Grid(self._z(peer, span, agreed), _steps(coded.view(np.int8), values.size))
+        grid = RoundingGrid(self._z(peer, span, agreed), _steps(coded.view(np.int8), values.size))
         check = m.checksum(values).to_bytes(CHECK_BYTES, "little")
         data = check + coded.tobytes() + _pack(grid.numbers_of(values))
         if len(data) < values.nbytes:
@@ -126,7 +126,7 @@ class GridEncoding(Encoding, ABC):
         if numbers is None:
             return None
         with np.errstate(over="ignore", invalid="ignore"):
-            grid = Grid(self._z(peer, span, agreed), _steps(exponents, size))
+            grid = RoundingGrid(self._z(peer, span, agreed), _steps(exponents, size))
             values = grid.values_of(numbers).astype(dtype)
         if m.checksum(values) != int.from_bytes(payload[:CHECK_BYTES].tobytes(), "little"):
             self._on_other_z(peer)

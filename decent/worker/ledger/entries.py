@@ -59,7 +59,7 @@ class Chunks(Entry):
     chunks: list[Count]
 
 
-class Exchange(Chunks, tag="exchange"):
+class ExchangeEntry(Chunks, tag="exchange"):
     """An audit entry for the chunks that this worker has averaged with a peer.
 
     For each, `moved` has ⟨p, m_peer − m_own⟩, and slot s moved by b[s] of it, where b is `mix`. For
@@ -111,7 +111,7 @@ class Balance(Entry):
     conserved: Sums
 
 
-class Mean(Entry, tag="mean"):
+class MeanEntry(Entry, tag="mean"):
     """An audit entry for a part of the model that was averaged over all workers during the run.
 
     `moved` is ⟨p, m̄ − m_own⟩ [PROBES] over its measured chunks, and `mix` is b, as of an exchange.
@@ -144,7 +144,7 @@ class Updates(Entry):
     added: Sums
 
 
-class Merge(Entry, tag="merge", omit_defaults=True):
+class MergeEntry(Entry, tag="merge", omit_defaults=True):
     """An audit entry for the final merge: projections of this worker's model `before` and `after`
     it, and of the rounding error in its contribution."""
 
@@ -177,6 +177,6 @@ def decode_array(kind: Any, value: Any) -> Any:
     return np.array(value, np.float64)[()]
 
 
-ANY = Opened | Exchange | InFlight | Balance | Mean | Updates | Merge | Closed | Gap
+ANY = Opened | ExchangeEntry | InFlight | Balance | MeanEntry | Updates | MergeEntry | Closed | Gap
 decoded: Callable[[bytes], Entry] = msgspec.json.Decoder(ANY, dec_hook=decode_array).decode
 """decodes one line of a file. Invalid lines raise ValueError, RecursionError or OverflowError"""

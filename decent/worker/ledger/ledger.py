@@ -228,7 +228,9 @@ class Ledger(Instrument):
         self._record = record
         self._kept = kept
         self._stepped = stepped
-        self._exchanges: dict[tuple[int, bool], entries.Exchange] = {}  # (peer, initiator) → latest
+        self._exchanges: dict[
+            tuple[int, bool], entries.ExchangeEntry
+        ] = {}  # (peer, initiator) → latest
         self._updates: dict[tuple[int, int], entries.Updates] = {}  # the latest, by root and origin
         self._closed = resumed
         self._written = written
@@ -365,7 +367,7 @@ class Ledger(Instrument):
         if entry is None or (entry.epochs, entry.seq) != (epochs, seq):
             if entry is not None:
                 self._write(entry)
-            entry = entries.Exchange(
+            entry = entries.ExchangeEntry(
                 s=self._rounded_time_s,
                 peer=peer,
                 epochs=epochs,
@@ -408,7 +410,9 @@ class Ledger(Instrument):
             squares += np.linalg.norm(self._slots.array[0, self._slots.slice_of(chunk)]) ** 2
         size = Number(squares**0.5)
         self._write(
-            entries.Mean(self._rounded_time_s, number, weight, list(among), mix, size, moved=total)
+            entries.MeanEntry(
+                self._rounded_time_s, number, weight, list(among), mix, size, moved=total
+            )
         )
 
     def sums_of(self, chunk: int, values: Array) -> Array:
@@ -426,7 +430,7 @@ class Ledger(Instrument):
             return
         self._write_balance_entry()
         self._write(
-            entries.Merge(
+            entries.MergeEntry(
                 s=self._rounded_time_s,
                 weight=weight,
                 among=list(among),
@@ -504,7 +508,7 @@ class Ledger(Instrument):
             for chunks in state["answered"]:
                 self._write(entries.InFlight(s=0.0, **chunks, reason=MIXED_BEFORE, mine=False))
             return
-        kind = list[entries.Exchange]
+        kind = list[entries.ExchangeEntry]
         stored = msgspec.convert(state["entries"], kind, dec_hook=entries.decode_array)
         self._exchanges = {(entry.peer, entry.mine): entry for entry in stored}
         self.due_step = state["due"]

@@ -16,7 +16,7 @@ from decent.worker.wire import messages as m
 
 
 @dataclass(frozen=True, eq=False)
-class Encoding:
+class MeanEncoding:
     """How the values of one all-reduce are compressed. By default, they are sent unchanged.
 
     `reference` is an earlier mean of the same values. If all workers have it, which its `checksum`

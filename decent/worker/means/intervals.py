@@ -36,7 +36,7 @@ import numpy as np
 from decent.dynamics.outer import ANCHOR, MOMENTUM
 from decent.worker.codes.codecs import Codec
 from decent.worker.means.changes import ModelChangeMonitor
-from decent.worker.means.encoding import Encoding
+from decent.worker.means.encoding import MeanEncoding
 from decent.worker.means.reduction import FIRST_MEAN, TreeAllReduce
 from decent.worker.means.reductions import AllReduceRounds
 from decent.worker.slots import Array, Slots, copy_in_slices
@@ -259,9 +259,9 @@ class PeriodicAveraging(AllReduceRounds):
         with np.errstate(over="ignore", invalid="ignore"):
             return bool(np.dot(values, values) < np.finfo(values.dtype).max / 16)
 
-    def _encoding(self, reference: Array | None) -> Encoding:
+    def _encoding(self, reference: Array | None) -> MeanEncoding:
         """Return the compression for a model part. `reference` is an earlier mean, or None."""
-        return Encoding(*self.codec.for_means, reference, unchanged=self._is_on_one_machine())
+        return MeanEncoding(*self.codec.for_means, reference, unchanged=self._is_on_one_machine())
 
     def prepare_merge(self, merge: TreeAllReduce) -> None:
         """Set the compression and the outlier report of the final `merge`. Call this once, after
@@ -273,7 +273,7 @@ class PeriodicAveraging(AllReduceRounds):
             if self.context.staleness.is_slower:  # and has not ended early
                 merge.report = msgspec.structs.replace(merge.report, means=None)
 
-    def _encoding_of_merge(self) -> Encoding:
+    def _encoding_of_merge(self) -> MeanEncoding:
         """Return the final merge's compression: deltas to the last global average, if any.
 
         Workers may differ in whether they have that average, and in where their neighbours are.
@@ -285,12 +285,12 @@ class PeriodicAveraging(AllReduceRounds):
             for_values = Codec()
         if len(self._common) < self.parts:
             unchanged = self.changes is None or self._is_on_one_machine()
-            return Encoding(for_values=for_values, max_error=MERGE_ERROR, unchanged=unchanged)
+            return MeanEncoding(for_values=for_values, max_error=MERGE_ERROR, unchanged=unchanged)
         reference = np.empty_like(self.slots.array[0])
         for number in range(self.parts):
             out = reference[self._span_of_part(number)]
             copy_in_slices(self._common.pop(number), self.context.keep_alive, out)
-        return Encoding(for_differences, for_values, reference, max_error=MERGE_ERROR)
+        return MeanEncoding(for_differences, for_values, reference, max_error=MERGE_ERROR)
 
     def _are_links_slow(self, time: float) -> bool:
         """Return whether the links are so slow that averaging needs stronger compression.

@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from decent.worker.means.encoding import Encoding
+from decent.worker.means.encoding import MeanEncoding
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.means.reductions import AllReduceRounds
 from decent.worker.progress import ProgressTracker
@@ -35,7 +35,7 @@ class Meetings(AllReduceRounds):
     parameters: Array
     progress: ProgressTracker
     weight: Callable[[], float]
-    encoding: Callable[[], Encoding]
+    encoding: Callable[[], MeanEncoding]
     _awaited: dict[int, float] = field(default_factory=dict)
     """rounds that peers have called, and the time at which this worker joins them at the latest"""
     _ended: set[int] = field(default_factory=set)  # rounds that are closed, or have left it out

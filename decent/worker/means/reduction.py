@@ -45,7 +45,7 @@ from decent.topology.healing import HealingGraph
 from decent.worker.context import Context
 from decent.worker.flow import MIN_WINDOW, ChunkStream
 from decent.worker.means import screening
-from decent.worker.means.encoding import Encoding
+from decent.worker.means.encoding import MeanEncoding
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 
@@ -184,7 +184,9 @@ class TreeAllReduce:
     dead: tuple[int, ...]  # in ascending order
     freeze: Callable[[], object]
     first_tree: int = 0  # number of the tree that the first chunk uses, counted in a circle
-    encoding: Encoding = field(default_factory=Encoding)  # may be replaced until the first poll
+    encoding: MeanEncoding = field(
+        default_factory=MeanEncoding
+    )  # may be replaced until the first poll
     report: m.Report | None = None  # this too
     verdict: m.Verdict = field(default_factory=m.Verdict)  # final when the result is
     result: Array | None = None  # set when it is complete; does not change afterwards
@@ -421,7 +423,7 @@ class TreeAllReduce:
         self._memory = empty
         self.vector = empty
         self.result = empty
-        self.encoding = Encoding()
+        self.encoding = MeanEncoding()
         self._encoded.clear()
 
     # sending

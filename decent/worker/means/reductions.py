@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from decent.errors import DeclaredDead, ModelError, NoOtherWorker
 from decent.worker.context import Context
 from decent.worker.flow import ChunkStream
-from decent.worker.means.encoding import Encoding
+from decent.worker.means.encoding import MeanEncoding
 from decent.worker.means.reduction import Graph, TreeAllReduce
 from decent.worker.peers.peer import Peer, Peers
 from decent.worker.slots import Array
@@ -67,7 +67,7 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
         vector: Array,
         weight: float,
         first_tree: int = 0,
-        encoding: Encoding | None = None,
+        encoding: MeanEncoding | None = None,
         report: m.Report | None = None,
     ) -> TreeAllReduce:
         """Start the all-reduce of `round`, contributing `vector` with `weight`.
@@ -88,7 +88,7 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
             dead=tuple(sorted(self._absent_workers() - {self.context.me})),
             freeze=self.freeze if round == 0 else lambda: None,
             first_tree=first_tree,
-            encoding=encoding or Encoding(),
+            encoding=encoding or MeanEncoding(),
             report=report,
             slow_edges=self._slow_edges,
         )

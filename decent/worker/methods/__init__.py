@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from decent.worker.methods.base import Method, WorkerParts
+from decent.worker.methods.base import AveragingMethod, WorkerParts
 from decent.worker.methods.continuous import ContinuousMethod
 from decent.worker.methods.gossip import GossipMethod
 from decent.worker.methods.whole import WholeModels
 from decent.worker.setup import MethodName
 
-METHODS: dict[MethodName, Callable[[WorkerParts], Method]] = {
+METHODS: dict[MethodName, Callable[[WorkerParts], AveragingMethod]] = {
     "all": ContinuousMethod,
     "gossip": GossipMethod,
     "whole models": WholeModels,
 }
 
 
-def make_method(parts: WorkerParts) -> Method:
+def make_method(parts: WorkerParts) -> AveragingMethod:
     """Return the method that a worker's settings name."""
     return METHODS[parts.settings.method(parts.schedule)](parts)

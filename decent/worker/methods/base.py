@@ -11,7 +11,7 @@ from decent.schedule import Schedule
 from decent.topology import Topology
 from decent.topology.healing import HealingGraph
 from decent.worker.context import Context
-from decent.worker.means.encoding import Encoding
+from decent.worker.means.encoding import MeanEncoding
 from decent.worker.means.meetings import MEETINGS, Meetings
 from decent.worker.means.merges import FinalAllReduces, RunningMeans
 from decent.worker.means.reduction import FIRST_MEAN, TreeAllReduce
@@ -48,7 +48,7 @@ class WorkerParts:
     """is called with a peer's steps and, unless they are loaded already, its parameters"""
 
 
-class Method(ABC):
+class AveragingMethod(ABC):
     """One worker's side of a way to average: `exchanges` on edges, and `means` over all workers."""
 
     def __init__(
@@ -56,7 +56,7 @@ class Method(ABC):
         parts: WorkerParts,
         exchanges: EdgeExchanges,
         means: RunningMeans,
-        encoding: Callable[[], Encoding],
+        encoding: Callable[[], MeanEncoding],
     ) -> None:
         self.parts = parts
         self.context = parts.context

@@ -11,8 +11,8 @@ from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.continuous.shares import relative_weight
 from decent.worker.gossip.rounding import CommonEncoding
 from decent.worker.means.reduction import TreeAllReduce
-from decent.worker.methods.base import LEAST_WEIGHT, Method, WorkerParts
-from decent.worker.pairs.exchanges import Exchanges
+from decent.worker.methods.base import LEAST_WEIGHT, AveragingMethod, WorkerParts
+from decent.worker.pairs.exchanges import PairExchanges
 from decent.worker.peers.departure import Departure
 from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array
@@ -20,7 +20,7 @@ from decent.worker.step_wait import MESSAGE_S
 from decent.worker.wire import messages as m
 
 
-class ContinuousMethod(Method):
+class ContinuousMethod(AveragingMethod):
     """Sends each worker's changes to all others, so that all have a common model at all times."""
 
     means: ContinuousMeans
@@ -45,7 +45,7 @@ class ContinuousMethod(Method):
         wish = parts.schedule.correct_drift
         means.replica.drift.is_wanted = wish is True
         means.replica.drift.is_detected = wish == "auto" and parts.settings.detects_drift
-        exchanges = Exchanges(parts.context, parts.mixer, parts.peers)
+        exchanges = PairExchanges(parts.context, parts.mixer, parts.peers)
         super().__init__(parts, exchanges, means, lambda: CommonEncoding(replica=means.replica))
         self.identity["schedule"] = "continuous"
 

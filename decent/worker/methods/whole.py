@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 
 from decent.schedule import EVERYONE, Never, takes_means
-from decent.worker.means.encoding import Encoding
+from decent.worker.means.encoding import MeanEncoding
 from decent.worker.means.intervals import PeriodicAveraging
 from decent.worker.means.reduction import FIRST_MEAN, TreeAllReduce
-from decent.worker.methods.base import LEAST_WEIGHT, Method, WorkerParts
-from decent.worker.pairs.exchanges import Exchanges
+from decent.worker.methods.base import LEAST_WEIGHT, AveragingMethod, WorkerParts
+from decent.worker.pairs.exchanges import PairExchanges
 from decent.worker.peers.departure import Departure
 from decent.worker.peers.download import ParameterDownload, send_parameters
 from decent.worker.peers.events import EdgeExchanges
@@ -20,7 +20,7 @@ from decent.worker.wire import messages as m
 BEHIND = "a model is behind"
 
 
-class WholeModels(Method):
+class WholeModels(AveragingMethod):
     """Averages with one neighbour or with all workers, whenever the schedule asks for it."""
 
     means: PeriodicAveraging
@@ -32,7 +32,7 @@ class WholeModels(Method):
         self,
         parts: WorkerParts,
         exchanges: EdgeExchanges | None = None,
-        encoding: Encoding | None = None,
+        encoding: MeanEncoding | None = None,
     ) -> None:
         context = parts.context
         slots = parts.mixer.slots
@@ -49,8 +49,8 @@ class WholeModels(Method):
         )
         if takes_means(parts.schedule):
             means.begin_reporting()
-        exchanges = exchanges or Exchanges(context, parts.mixer, parts.peers)
-        super().__init__(parts, exchanges, means, lambda: encoding or Encoding())
+        exchanges = exchanges or PairExchanges(context, parts.mixer, parts.peers)
+        super().__init__(parts, exchanges, means, lambda: encoding or MeanEncoding())
         self.download: ParameterDownload | None = None
 
     @property

@@ -36,7 +36,7 @@ PATIENCE = 4
 """timeouts after which an exchange counts as settled although the peer has not said so"""
 
 
-class Exchanges:
+class PairExchanges:
     """Runs one worker's pairwise parameter exchanges, as initiator and as responder."""
 
     def __init__(self, context: Context, mixing: ChunkMixer, peers: Mapping[int, Peer]) -> None:

@@ -12,9 +12,9 @@ from statistics import median
 from typing import NamedTuple
 
 from decent.worker.parts.planner import Planner, Sizes, balance, equal_sizes, fits, usual_pace
-from decent.worker.parts.positions import BEHIND_S, SLACK_S, PeerProgress, Positions
-from decent.worker.parts.slices import NOTHING, WHOLE, BatchSlice, Grid
-from decent.worker.parts.speedup import Speedup, Timing
+from decent.worker.parts.positions import BEHIND_S, SLACK_S, PeerPosition, Positions
+from decent.worker.parts.slices import NOTHING, WHOLE, BatchSlice, PartSizes
+from decent.worker.parts.speedup import Speedup, StepTiming
 from decent.worker.parts.times import StepTimes
 from decent.worker.wire.messages import (
     MAX_CLAIMS,
@@ -75,7 +75,7 @@ class PartChooser:
     ) -> None:
         self.positions = Positions(step)
         self.offer = offer
-        self.grid = Grid()
+        self.grid = PartSizes()
         self.skips_to = step + is_late
         """the step before which this worker does not train"""
         self.tenure = Tenure(since=step + 1 if is_late else 0)
@@ -109,7 +109,7 @@ class PartChooser:
         is_skipping = self.positions.step < self.skips_to and self._stage is not PartStage.ENDED
         return PartStage.CATCHING_UP if is_skipping else self._stage
 
-    def divide(self, grid: Grid, now_s: float, among: int = 0) -> None:
+    def divide(self, grid: PartSizes, now_s: float, among: int = 0) -> None:
         """Begin with equal parts. They stay equal if it is given `among` how many workers."""
         self._begin(PartStage.DIVIDING, grid, now_s)
         self._stays_equal = bool(among)
@@ -146,7 +146,7 @@ class PartChooser:
 
     def take_whole(self, now_s: float) -> None:
         """Take whole batches from now on, because steps cannot be divided."""
-        self._begin(PartStage.WHOLE, Grid(), now_s)
+        self._begin(PartStage.WHOLE, PartSizes(), now_s)
 
     def limit(self, most: int, now_s: float) -> None:
         """Take at `most` so many items from now on. Forget the times, if larger parts were slow."""
@@ -167,7 +167,7 @@ class PartChooser:
         if self.stage is PartStage.DIVIDING:
             self._stage = PartStage.ENDED
 
-    def _begin(self, stage: PartStage, grid: Grid, now_s: float) -> None:
+    def _begin(self, stage: PartStage, grid: PartSizes, now_s: float) -> None:
         self._stage = stage
         self.grid = grid
         self.times = StepTimes(grid.items, self.offer.most or grid.items)
@@ -241,7 +241,7 @@ class PartChooser:
             is_whole = size == self.grid.items
             is_timed = timed.is_usual and timed.is_own and self.times.paused_s == paused_s
             is_timed &= is_whole or size in self.times.bases  # which a new size is not
-            timing = Timing(size, timed.width, timed.undisturbed_s)
+            timing = StepTiming(size, timed.width, timed.undisturbed_s)
             self.speedup.on_step(is_whole, timing if is_timed else None)
             self._plan_trial(share, now_s)
 
@@ -289,7 +289,7 @@ class PartChooser:
             tenure=self.tenure,
         )
 
-    def hear(self, peers: Mapping[int, PeerProgress], now_s: float) -> None:
+    def hear(self, peers: Mapping[int, PeerPosition], now_s: float) -> None:
         """Take the latest reports of the living `peers`, and change the parts if that is due."""
         positions = self.positions
         share = self.share_at(positions.step)
@@ -319,7 +319,7 @@ class PartChooser:
         if self.stage is PartStage.DIVIDING and is_planner and not self._is_near_end:
             self._plan(offers)
 
-    def _compare_plans(self, author: int, peer: PeerProgress, has_returned: bool) -> None:
+    def _compare_plans(self, author: int, peer: PeerPosition, has_returned: bool) -> None:
         """Take a peer's parts if they are newer. After a split, the side that is far ahead, or
         else the larger one, keeps its parts."""
         step, part, _ = peer

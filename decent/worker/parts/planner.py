@@ -7,12 +7,12 @@ from collections.abc import Iterator, Mapping
 from statistics import median_low
 from typing import NamedTuple
 
-from decent.worker.parts.slices import Grid
-from decent.worker.wire.messages import Offer, Pace
+from decent.worker.parts.slices import PartSizes
+from decent.worker.wire.messages import Offer, StepCost
 
 Sizes = dict[int, int]
 """the size of each part, by the workers that have one"""
-PROPORTIONAL = Pace(0, 10**6)
+PROPORTIONAL = StepCost(0, 10**6)
 MULTIPLES = 8, 4, 1
 """Round sizes suit more scripts and devices, so they are tried first."""
 TIE = 0.01
@@ -25,7 +25,7 @@ LOSS_SHARE = 0.15
 more it costs, the better the times are known."""
 
 
-def balance(grid: Grid, offers: Mapping[int, Offer]) -> Sizes:
+def balance(grid: PartSizes, offers: Mapping[int, Offer]) -> Sizes:
     """Return the sizes with which the slowest worker is done soonest.
 
     They add up to less than the batch if the workers have no room for it.
@@ -50,15 +50,15 @@ def balance(grid: Grid, offers: Mapping[int, Offer]) -> Sizes:
     return sizes
 
 
-def equal_sizes(grid: Grid, offers: Mapping[int, Offer]) -> Sizes:
+def equal_sizes(grid: PartSizes, offers: Mapping[int, Offer]) -> Sizes:
     """Return parts that are as equal as the workers' memory allows."""
     return balance(grid, {worker: Offer(most=each.most) for worker, each in offers.items()})
 
 
-def usual_pace(offers: Mapping[int, Offer]) -> Pace:
+def usual_pace(offers: Mapping[int, Offer]) -> StepCost:
     """Return the median of the paces that are known."""
     known = [each.pace for each in offers.values() if each.pace]
-    return Pace(*map(median_low, zip(*known, strict=True))) if known else PROPORTIONAL
+    return StepCost(*map(median_low, zip(*known, strict=True))) if known else PROPORTIONAL
 
 
 class Option(NamedTuple):
@@ -76,13 +76,13 @@ class Planner:
         self._used: list[Sizes] = []
         self._lost_s = {False: 0.0, True: 0.0}  # against the best option without, and with a cost
 
-    def choose(self, grid: Grid, offers: Mapping[int, Offer], horizon: float) -> Sizes:
+    def choose(self, grid: PartSizes, offers: Mapping[int, Offer], horizon: float) -> Sizes:
         """Return the best sizes for so many steps. All offers have a pace."""
         self._lost_s = dict.fromkeys(self._lost_s, 0.0)
         return _best(self._options(grid, offers), horizon).sizes
 
     def improve(
-        self, grid: Grid, offers: Mapping[int, Offer], sizes: Sizes, steps: int, horizon: float
+        self, grid: PartSizes, offers: Mapping[int, Offer], sizes: Sizes, steps: int, horizon: float
     ) -> Sizes:
         """Return better sizes if they pay within `horizon` steps, and else `sizes`.
 
@@ -106,13 +106,13 @@ class Planner:
                 return best.sizes
         return sizes
 
-    def _options(self, grid: Grid, offers: Mapping[int, Offer]) -> list[Option]:
+    def _options(self, grid: PartSizes, offers: Mapping[int, Offer]) -> list[Option]:
         """Return the options that leave out the fewest samples, the preferred ones first."""
         fitting = [each for each in self._candidates(grid, offers) if fits(grid, offers, each)]
         most = max(sum(each.values()) for each in fitting)
         return [_rate(grid, offers, each) for each in fitting if sum(each.values()) == most]
 
-    def _candidates(self, grid: Grid, offers: Mapping[int, Offer]) -> Iterator[Sizes]:
+    def _candidates(self, grid: PartSizes, offers: Mapping[int, Offer]) -> Iterator[Sizes]:
         yield from ({worker: grid.items} for worker in sorted(offers))
         yield equal_sizes(grid, offers)
         yield from self._used
@@ -120,7 +120,7 @@ class Planner:
             yield balance(coarser, offers)
 
 
-def fits(grid: Grid, offers: Mapping[int, Offer], sizes: Sizes) -> bool:
+def fits(grid: PartSizes, offers: Mapping[int, Offer], sizes: Sizes) -> bool:
     """Return whether the workers of `sizes` are there, and can take their parts."""
     return all(
         worker in offers and size <= (offers[worker].most or grid.items) and not size % grid.unit
@@ -128,7 +128,7 @@ def fits(grid: Grid, offers: Mapping[int, Offer], sizes: Sizes) -> bool:
     )
 
 
-def _rate(grid: Grid, offers: Mapping[int, Offer], sizes: Sizes) -> Option:
+def _rate(grid: PartSizes, offers: Mapping[int, Offer], sizes: Sizes) -> Option:
     step_s = 0.0
     pause = 0
     new = 0

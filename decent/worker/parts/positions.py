@@ -18,7 +18,7 @@ BEHIND_STEPS = 8
 """A worker is far behind if it lacks both this time and so many steps."""
 
 
-class PeerProgress(NamedTuple):
+class PeerPosition(NamedTuple):
     """The latest report of a living peer with the same data."""
 
     step: int
@@ -43,7 +43,7 @@ class Positions:
 
     def __init__(self, step: int) -> None:
         self.step = step
-        self.peers: Mapping[int, PeerProgress] = {}
+        self.peers: Mapping[int, PeerPosition] = {}
         self.lead = 0
         """the step of the foremost peer"""
         self.slack = 1
@@ -54,7 +54,7 @@ class Positions:
         """the difference from which a worker is far behind"""
         self._advanced: dict[int, tuple[int, float]] = {}  # each peer's step, and when it was new
 
-    def update(self, peers: Mapping[int, PeerProgress], own: Part, now_s: float) -> None:
+    def update(self, peers: Mapping[int, PeerPosition], own: Part, now_s: float) -> None:
         """Store the peers' reports, and compare them with this worker's `own`."""
         self.peers = peers
         self.lead = max([each.step for each in peers.values()], default=0)

@@ -53,7 +53,7 @@ WHOLE = BatchSlice()
 NOTHING = BatchSlice(0.0, 0.0)
 
 
-class Grid(NamedTuple):
+class PartSizes(NamedTuple):
     """The sizes that a part of so many `items` can have: at `least` so many, in steps of `unit`.
 
     A sample, or an accumulated batch, counts as `scale` items.
@@ -65,21 +65,21 @@ class Grid(NamedTuple):
     scale: int = 1
 
     @classmethod
-    def of_samples(cls, count: int, least: int, workers: int) -> Grid:
+    def of_samples(cls, count: int, least: int, workers: int) -> PartSizes:
         """Return the grid for a batch of `count` samples. Many scripts need an even number."""
         even = 2 * math.ceil(count / workers / 2)
         is_even = not count % 2 and 2 < even <= EVEN_COSTS * math.ceil(count / workers)
         return cls(count, least).in_multiples_of(2 if is_even else 1)
 
     @classmethod
-    def of_batches(cls, count: int) -> Grid:
+    def of_batches(cls, count: int) -> PartSizes:
         """Return the grid for a step that accumulates `count` batches."""
         return cls(FRACTIONS * count, FRACTIONS, 1, FRACTIONS)
 
-    def in_multiples_of(self, multiple: int) -> Grid:
+    def in_multiples_of(self, multiple: int) -> PartSizes:
         """Return a coarser grid, whose unit still divides the items."""
         unit = math.gcd(self.items, math.lcm(self.unit, multiple))
-        return Grid(self.items, unit * math.ceil(self.least / unit), unit, self.scale)
+        return PartSizes(self.items, unit * math.ceil(self.least / unit), unit, self.scale)
 
     def cut(self, start: float, size: float, step: int) -> BatchSlice:
         """Return the slice of `size` items from `start` on, at `step`."""

@@ -46,7 +46,7 @@ class Gain(NamedTuple):
         return self._replace(saved_s=self.saved_s - delay_s)
 
 
-class Timing(NamedTuple):
+class StepTiming(NamedTuple):
     """The time of an undisturbed step on `size` items with this `width`."""
 
     size: int
@@ -54,10 +54,10 @@ class Timing(NamedTuple):
     took_s: float
 
 
-class Trial(NamedTuple):
-    whole: Timing
-    before: list[Timing]
-    after: list[Timing]
+class SpeedupTrial(NamedTuple):
+    whole: StepTiming
+    before: list[StepTiming]
+    after: list[StepTiming]
 
 
 class WidthFit:
@@ -69,7 +69,7 @@ class WidthFit:
         self._time_squares = 0.0
         self._products = 0.0
 
-    def add(self, earlier: Timing, later: Timing) -> None:
+    def add(self, earlier: StepTiming, later: StepTiming) -> None:
         wider = math.log(later.width / earlier.width)
         longer = math.log(later.took_s / earlier.took_s)
         self._pairs += 1
@@ -102,16 +102,16 @@ class Speedup:
         self._other_steps = 0
         self._parts_s = defaultdict[int, float](float)  # of all that were timed, by size
         self._timed_parts = 0
-        self._latest_parts = deque[Timing](maxlen=NEIGHBOURS)
-        self._trials = deque[Trial](maxlen=RECENT)
+        self._latest_parts = deque[StepTiming](maxlen=NEIGHBOURS)
+        self._trials = deque[SpeedupTrial](maxlen=RECENT)
         self._fit = WidthFit()
 
-    def on_step(self, is_whole: bool, timing: Timing | None) -> None:
+    def on_step(self, is_whole: bool, timing: StepTiming | None) -> None:
         """Count a step. It has no `timing` if it was disturbed."""
         if timing and is_whole:
             self._whole_s += timing.took_s
             if self._latest_parts:
-                self._trials.append(Trial(timing, [*self._latest_parts], []))
+                self._trials.append(SpeedupTrial(timing, [*self._latest_parts], []))
                 self._latest_parts.clear()
             return
         self._other_steps += 1
@@ -168,7 +168,7 @@ class Speedup:
     def _slowdown(self, size: int, took_s: float) -> float:
         return took_s / self._times.bases[size].value
 
-    def _base_of_whole_s(self, trial: Trial) -> float | None:
+    def _base_of_whole_s(self, trial: SpeedupTrial) -> float | None:
         """Return a trial's time without slowdown, at a part's width; None if it is implausible."""
         whole = trial.whole
         parts = [

@@ -14,7 +14,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from decent.worker.parts.positions import BEHIND_S, SLACK_S
-from decent.worker.wire.messages import Pace
+from decent.worker.wire.messages import StepCost
 
 LEARNED = 24
 """steps from which the base of a size is learned"""
@@ -30,7 +30,7 @@ NOISE = 0.1
 """the relative spread of times that is assumed until several are known"""
 
 
-class Mean(NamedTuple):
+class MeanTime(NamedTuple):
     """The mean of so `many` values, and their spread relative to it."""
 
     value: float
@@ -38,7 +38,7 @@ class Mean(NamedTuple):
     many: int
 
     @classmethod
-    def without_pauses(cls, values: Collection[float]) -> Mean:
+    def without_pauses(cls, values: Collection[float]) -> MeanTime:
         limit = PAUSE * median_low(values)
         usual = [each for each in values if each <= limit]
         mean = sum(usual) / len(usual)
@@ -55,8 +55,8 @@ class StepTimes:
     """The times of one worker's steps. A step has so many `items`, and its first had `first`."""
 
     def __init__(self, items: int, first: int) -> None:
-        self.bases: dict[int, Mean] = {}
-        self.slowdown = Mean(1.0, NOISE, 1)
+        self.bases: dict[int, MeanTime] = {}
+        self.slowdown = MeanTime(1.0, NOISE, 1)
         self.new_s = 0.0
         """the extra time of the first step of the latest new size"""
         self.paused_s = 0.0
@@ -100,14 +100,14 @@ class StepTimes:
         if len(learning) == LEARNED:
             return self._follow_speed(took_s / self.bases[size].value)
         learning.append(took_s / self.slowdown.value)
-        self.bases[size] = Mean.without_pauses(learning)
+        self.bases[size] = MeanTime.without_pauses(learning)
         if size == self._newest[0]:
             self.new_s = max(0.0, self._newest[1] - self.usual_s(size))
         if len(learning) == LEARNED:
             self._recent.extend(
                 each * self.slowdown.value / self.bases[size].value for each in learning
             )
-            self.slowdown = Mean.without_pauses(self._recent)
+            self.slowdown = MeanTime.without_pauses(self._recent)
         return True
 
     def add_untimed(self, size: int, took_s: float) -> None:
@@ -147,19 +147,19 @@ class StepTimes:
             self._recent = deque([*self._recent][-CHANGED:], maxlen=RECENT)
         elif self._unusual or self._steps % 8:
             return False
-        self.slowdown = Mean.without_pauses(self._recent)
+        self.slowdown = MeanTime.without_pauses(self._recent)
         return True
 
     @property
-    def of_part(self) -> Mean | None:
+    def of_part(self) -> MeanTime | None:
         """The present time of a step on the latest part; None until that was timed."""
         if not self._part:
             return None
         is_learned = len(self._learning[self._part]) == LEARNED
         _, spread, many = self.slowdown if is_learned else self.bases[self._part]
-        return Mean(self.usual_s(self._part), spread, many)
+        return MeanTime(self.usual_s(self._part), spread, many)
 
-    def pace(self) -> Pace | None:
+    def pace(self) -> StepCost | None:
         """Return a line through the time of the latest part; None until that was timed."""
         part = self.of_part
         if part is None:
@@ -172,7 +172,7 @@ class StepTimes:
             (self._long_pauses_s - self._longest_s) / self._steps,  # one pause is no habit
         )
         fixed, per_batch, new, pause = (round(1e6 * each) for each in times_s)
-        return Pace(fixed, per_batch, new, pause, round(1e3 * part.error))
+        return StepCost(fixed, per_batch, new, pause, round(1e3 * part.error))
 
     def undivided_share(self) -> float | None:
         """Return the share of a part's time that it would save if time were proportional to size.

@@ -30,7 +30,7 @@ MOST_AWAITED = 256
 LAST_VERSION = 2**53 - 1
 
 
-class Entry(NamedTuple):
+class MemberEntry(NamedTuple):
     """A `record`, the `number` of the list's change that brought it, and its `source`."""
 
     record: Member
@@ -43,7 +43,7 @@ class Members:
 
     def __init__(self, context: Context, founders: int, places: int) -> None:
         self.places = places
-        self.entries: dict[int, Entry] = {}
+        self.entries: dict[int, MemberEntry] = {}
         """by worker, in the order of their numbers"""
         self.changes = 0
         self.absent = {*range(founders, places)} - {context.me}
@@ -93,7 +93,7 @@ class Members:
     def having(self, health: Health) -> list[int]:
         return sorted(k for k, each in self.entries.items() if each.record.health is health)
 
-    def since(self, number: int) -> Iterator[Entry]:
+    def since(self, number: int) -> Iterator[MemberEntry]:
         """Yield the entries that have changed after the change with this `number`, oldest first."""
         newer = []
         for entry in reversed(self.entries.values()):
@@ -181,7 +181,7 @@ class Members:
         before = self.record_of(record.worker)
         self.changes += 1
         self.entries.pop(record.worker, None)
-        self.entries[record.worker] = Entry(record, self.changes, source)
+        self.entries[record.worker] = MemberEntry(record, self.changes, source)
         has_begun = record.epoch > before.epoch and not (self._is_large and before.epoch < 0)
         if has_begun:
             self.moved.add(record.worker)

@@ -93,7 +93,7 @@ class Division(NamedTuple):
     sizes: Counts
 
 
-class Pace(NamedTuple):
+class StepCost(NamedTuple):
     """The time of a worker's steps, in microseconds: `fixed`, plus `varying` times its share.
 
     Its first step of a new size takes `new` more, and its tests and checkpoints add a mean `pause`.
@@ -122,7 +122,7 @@ class Offer(NamedTuple):
     most: Count = 0
     multiple: Count = 1
     sizes: Counts = ()
-    pace: Pace | None = None
+    pace: StepCost | None = None
 
 
 class Job(NamedTuple):

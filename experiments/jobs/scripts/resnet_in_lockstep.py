@@ -10,7 +10,7 @@ import torch
 from transformers import ResNetForImageClassification
 
 from decent.learning.scaled_rates import ScaledRates
-from decent.user_scripts.step_size import StepSize
+from decent.user_scripts.step_size import BatchRateFactor
 
 load = ResNetForImageClassification.from_pretrained
 AdamW = torch.optim.AdamW
@@ -35,7 +35,7 @@ def averaging_adam(*arguments: Any, **options: Any) -> torch.optim.Optimizer:
     """Return the optimizer of `TwoWorkers`, with decent's correction for half a batch."""
     optimizer = AdamW(*arguments, **options)
     rates = ScaledRates([optimizer], keeps_decay=True)
-    step_size = StepSize([optimizer])
+    step_size = BatchRateFactor([optimizer])
     parameters = optimizer.param_groups[0]["params"]
     half = len(parameters) // 2
 

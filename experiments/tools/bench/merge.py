@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from decent.dynamics import Gossip
+from decent.dynamics import PlainGossip
 from decent.errors import ConfigError
 from decent.runtime.shared.network_model import Network
 from decent.schedule import Never
@@ -57,7 +57,7 @@ def _measure_merge(topology: Topology, values: int, link: Link) -> Figures:
     """Simulate merging models of `values` parameters; return the time and the traffic."""
     settings = RunSettings(steps=1, limits=Limits(chunk=CHUNK))
     workers = [
-        Worker(me, topology, Gossip(), Never(), np.zeros((1, values), np.float32), settings)
+        Worker(me, topology, PlainGossip(), Never(), np.zeros((1, values), np.float32), settings)
         for me in range(topology.n)
     ]
     cluster = Cluster(workers, Network(topology, link), learner=lambda worker: None)

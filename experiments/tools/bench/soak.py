@@ -21,7 +21,7 @@ from torch import nn
 import decent
 from decent.config import from_dict
 from decent.errors import ConfigError, RuntimeFault
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.files.run_folder import RunFolder
 from decent.inputs.script import Script
 from decent.launcher import launch
@@ -94,7 +94,7 @@ class Sampler:
         self._early: Figures | None = None
         self._latest: Figures | None = None
 
-    def update(self, statuses: list[Status]) -> None:
+    def update(self, statuses: list[WorkerStatus]) -> None:
         """Take a sample if one is due. The launcher calls this with the statuses of the workers."""
         if any(each["state"] != "training" for each in statuses):
             return
@@ -128,7 +128,7 @@ class Sampler:
         end["exchanges_per_s"] = exchanges / (end["at_s"] - early["at_s"])
         return {"early": early, "end": end, "difference": _resource_growth(early, end)}
 
-    def _sample_resources(self, at_s: float, statuses: list[Status]) -> Figures:
+    def _sample_resources(self, at_s: float, statuses: list[WorkerStatus]) -> Figures:
         sample: Figures = {"at_s": at_s}
         sample["exchanges"] = sum(each.get("completed", 0) for each in statuses)
         for each in statuses:

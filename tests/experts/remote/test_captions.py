@@ -18,7 +18,7 @@ from decent.errors import ConfigError, ExpertLost
 from decent.experts.encoding import texts
 from decent.experts.model.ensemble import EulerSteps
 from decent.experts.remote import connect, protocol, server
-from decent.experts.remote.protocol import Caption, Captioned, Hello, Velocity
+from decent.experts.remote.protocol import CallerHello, Caption, Captioned, Velocity
 from decent.experts.remote.server import CaptionStore, ServedExpert, Server
 from experts import encoders
 from experts.conftest import ensemble
@@ -111,7 +111,7 @@ def test_invalid_captions_are_refused(tmp_path: Path) -> None:
 
 def test_callers_of_earlier_releases_are_understood() -> None:
     """Their messages have exactly these fields."""
-    assert Hello.__struct_fields__ == ("seq",)
+    assert CallerHello.__struct_fields__ == ("seq",)
     fields = ("seq", "expert", "digest", "steps", "h", "guidance")
     assert Velocity.__struct_fields__ == fields
 

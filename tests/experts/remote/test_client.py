@@ -17,7 +17,7 @@ from torch import Tensor
 from decent.errors import ConfigError, ExpertLost, RuntimeFault
 from decent.experts.model.ensemble import EulerSteps
 from decent.experts.remote import connect, protocol
-from decent.experts.remote.protocol import Answer, Hello, Refuse, Velocity, Welcome
+from decent.experts.remote.protocol import Answer, CallerHello, Rejection, Velocity, Welcome
 from decent.experts.remote.server import Server
 from decent.files import keys
 from decent.transport.curve import CurveEncryption, new_keys
@@ -131,7 +131,7 @@ def liar(says: Liar) -> Iterator[ZeroMQ]:
             wire.poller.poll(20)
             for arrival in wire.receive(8):
                 message, tensors = protocol.decode(arrival.frames)
-                if isinstance(message, Hello):
+                if isinstance(message, CallerHello):
                     frames = protocol.encode(Welcome(experts=((0, "digest-0"),)))
                 else:
                     assert isinstance(message, Velocity)
@@ -161,11 +161,11 @@ LIES: dict[str, tuple[Liar, str]] = {
     "dtype": (answered(lambda x: x.double()), "sent velocities torch.float64"),
     "not finite": (answered(lambda x: x * torch.inf), "not finite"),
     "nothing in it": (lambda r, _: protocol.encode(Answer(r.seq)), "Answer with 0 tensors"),
-    "another message": (lambda r, _: protocol.encode(Hello(r.seq)), "invalid answer: Hello"),
+    "another message": (lambda r, _: protocol.encode(CallerHello(r.seq)), "invalid answer: Hello"),
     "noise": (lambda r, _: [b"noise"], "sent an invalid message"),
     "nothing": (lambda r, _: [], "has not answered in 0.3 s"),
     "refusal": (
-        lambda r, _: protocol.encode(Refuse(r.seq, reason="no")),
+        lambda r, _: protocol.encode(Rejection(r.seq, reason="no")),
         "refuses the request: no",
     ),
 }

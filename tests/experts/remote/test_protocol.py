@@ -10,16 +10,16 @@ from hypothesis import strategies as st
 
 from decent.errors import PeerError, PeerRefused, ProtocolError
 from decent.experts.remote import protocol
-from decent.experts.remote.protocol import Answer, Hello, Refuse, Velocity, Welcome
+from decent.experts.remote.protocol import Answer, CallerHello, Rejection, Velocity, Welcome
 from decent.worker.wire import frames
 
 MESSAGES = [
-    Hello(),
+    CallerHello(),
     Welcome(experts=((0, "a"), (3, "b"))),
     Velocity(7, expert=2, digest="digest"),
     Velocity(9, expert=2, digest="digest", steps=4, h=0.1, guidance=2.5),
     Answer(8),
-    Refuse(8, reason="no"),
+    Rejection(8, reason="no"),
 ]
 KINDS = [torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.int64]
 X = torch.arange(6.0).reshape(2, 3)
@@ -30,7 +30,7 @@ X = torch.arange(6.0).reshape(2, 3)
     st.lists(st.integers(0, 4), max_size=4),
 )  # fmt: skip
 def test_messages_are_decoded_unchanged(
-    message: protocol.Message, kinds: list[torch.dtype], shape: list[int]
+    message: protocol.ExpertMessage, kinds: list[torch.dtype], shape: list[int]
 ) -> None:
     sent = {str(i): torch.randn(shape).to(kind) for i, kind in enumerate(kinds)}
     back, came = protocol.decode(protocol.encode(message, sent))
@@ -41,7 +41,7 @@ def test_messages_are_decoded_unchanged(
 
 
 @given(st.sampled_from(MESSAGES), st.data())
-def test_a_changed_byte_is_detected(message: protocol.Message, data: st.DataObject) -> None:
+def test_a_changed_byte_is_detected(message: protocol.ExpertMessage, data: st.DataObject) -> None:
     sent = protocol.encode(message, {"x": X})
     which = data.draw(st.integers(0, 1))
     at = data.draw(st.integers(0, len(sent[which]) - 1))
@@ -66,7 +66,7 @@ def forged(message: object, payload: bytes = b"") -> list[bytes]:
 
 HELLO = {"kind": "hello", "seq": 0}
 ASKED = {"kind": "velocity", "seq": 1, "expert": 0, "digest": "d"}
-TENSORS = protocol.encode(Hello(), {"x": X})[1]
+TENSORS = protocol.encode(CallerHello(), {"x": X})[1]
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_malformed_messages_are_refused(message: object, payload: bytes) -> None
 
 
 def test_another_version_has_its_own_error() -> None:
-    hello = msgspec.msgpack.encode(Hello())
+    hello = msgspec.msgpack.encode(CallerHello())
     other = frames.encode_header(
         hello, protocol.RUN, protocol.checksum(b""), None, frames.VERSION + 1
     )

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from decent.experts.remote import protocol, server
-from decent.experts.remote.protocol import Answer, Message, Refuse, Velocity
+from decent.experts.remote.protocol import Answer, ExpertMessage, Rejection, Velocity
 from decent.experts.remote.server import SLICE_S, Server
 from decent.transport.zeromq import ReceivedMessage
 from experts.remote.serving import SHAPE, expert, served
@@ -26,7 +26,7 @@ class Wire:
     def __init__(self) -> None:
         self.now_s = 0.0
         self.inbox: deque[ReceivedMessage] = deque()
-        self.said: dict[bytes, list[tuple[float, Message]]] = {}
+        self.said: dict[bytes, list[tuple[float, ExpertMessage]]] = {}
         self.deaf: set[bytes] = set()
         self.poller = self
         self.server = Server(served(0, model=self.slow), self, self.clock)  # type: ignore[arg-type]
@@ -86,7 +86,7 @@ def test_requests_beyond_the_limit_of_the_queue_are_refused() -> None:
     for seq in range(1, 6):
         wire.ask(b"greedy", seq, protocol.ROWS)
     wire.until(b"greedy", 2)
-    refused = [each for _, each in wire.said[b"greedy"] if isinstance(each, Refuse)]
+    refused = [each for _, each in wire.said[b"greedy"] if isinstance(each, Rejection)]
     assert [each.seq for each in refused] == [3, 4, 5]
     assert refused[0].reason == "queue full: more than 32768 of your rows would wait"
 

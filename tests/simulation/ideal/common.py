@@ -12,7 +12,7 @@ import torch
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from decent.dynamics import Acid, Dadao, Dynamics, Gossip, State, System, exchange
+from decent.dynamics import Acid, Dadao, Dynamics, PlainGossip, State, System, exchange
 from decent.simulation.ideal.engine import Engine, initial_state
 from decent.simulation.ideal.events import Events, EventSource
 from decent.tasks.ridge import Quadratic
@@ -53,7 +53,7 @@ def own_methods(draw: st.DrawFn, probes: bool = False) -> Own:
 
 
 def methods(probes: bool = False) -> st.SearchStrategy[Dynamics]:
-    ready = [Gossip(0.1), Acid(0.1), Dadao(0.5, 4.0), Dadao(0.5, 4.0, safety=2.0)]
+    ready = [PlainGossip(0.1), Acid(0.1), Dadao(0.5, 4.0), Dadao(0.5, 4.0, safety=2.0)]
     return st.sampled_from(ready) | own_methods(probes)
 
 

@@ -14,7 +14,7 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from numpy.testing import assert_allclose
 
-from decent.dynamics import Acid, Dadao, Dynamics, Gossip
+from decent.dynamics import Acid, Dadao, Dynamics, PlainGossip
 from decent.schedule import Contact, Never, OnePeer, Periodic, Poisson, View, Window
 from decent.simulation.ideal.events import Scheduled
 from decent.testing import Pace, cluster
@@ -89,7 +89,7 @@ def compare(
 
 @pytest.mark.long(unless=["method0-jittery"])
 @pytest.mark.parametrize("pace", PACES)
-@pytest.mark.parametrize("method", [Gossip(0.1), Acid(0.1), Dadao(0.5, 4.0)])
+@pytest.mark.parametrize("method", [PlainGossip(0.1), Acid(0.1), Dadao(0.5, 4.0)])
 def test_every_method_and_pace(method: Dynamics, pace: str) -> None:
     topology = family("ring", 6).with_models_per_worker(1.0)
     compare(topology, method, Poisson(), PACES[pace], 25.0)

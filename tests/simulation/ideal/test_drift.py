@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 from numpy.testing import assert_allclose
 
-from decent.dynamics import Acid, Array, Dadao, Dynamics, Gossip, System
+from decent.dynamics import Acid, Array, Dadao, Dynamics, PlainGossip, System
 from decent.simulation.ideal.engine import Engine
 from decent.simulation.ideal.events import Recorded
 from decent.simulation.ideal.flow import EigenbasisSolver, choose_ode_solver
@@ -94,7 +94,7 @@ def test_any_flow(size: int, system: System, times: Array) -> None:
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize(
-    "method", [Gossip(), Acid(), Dadao(1, 10), Dadao(1e-3, 1.0), Dadao(1, 1), Dadao(1, 1e4)]
+    "method", [PlainGossip(), Acid(), Dadao(1, 10), Dadao(1e-3, 1.0), Dadao(1, 1), Dadao(1, 1e4)]
 )
 @pytest.mark.parametrize("chi", [(13.1, 0.94), (0.5, 0.5), (52.0, 0.97), (0.01, 0.01)])
 def test_every_method(method: Dynamics, chi: tuple[float, float], size: int) -> None:

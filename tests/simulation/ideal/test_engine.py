@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.testing import assert_allclose
 
-from decent.dynamics import Acid, Dadao, Dynamics, Gossip
+from decent.dynamics import Acid, Dadao, Dynamics, PlainGossip
 from decent.errors import ModelError, RuntimeFault
 from decent.learning.local_optimizer import make_local_optimizer
 from decent.schedule import Periodic, Poisson
@@ -26,7 +26,7 @@ from .common import Array, Problem, methods, plainly, records, topologies
 
 RING = family("ring", 6).with_models_per_worker(1.0)
 SIZES = [1, 3, 80]  # vectors short and long are held in different coordinates
-METHODS = [Gossip(0.1), Acid(0.1), Dadao(0.5, 4.0)]
+METHODS = [PlainGossip(0.1), Acid(0.1), Dadao(0.5, 4.0)]
 each_method = pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
 
 
@@ -152,7 +152,7 @@ def test_counts_are_the_events() -> None:
         assert engine.last[i] == time[(worker == i) | (peer == i)].max()
 
 
-@pytest.mark.parametrize("method", [Gossip(0.1), Acid(0.1)], ids=lambda method: method.name)
+@pytest.mark.parametrize("method", [PlainGossip(0.1), Acid(0.1)], ids=lambda method: method.name)
 def test_any_optimizer_moves_the_parameters(method: Dynamics) -> None:
     """The momentum stays with its worker, as with a separate torch.optim optimizer for each."""
     n, until = 4, 30.0
@@ -184,7 +184,7 @@ def test_any_optimizer_moves_the_parameters(method: Dynamics) -> None:
 
 @pytest.mark.parametrize("size", [2, 80])
 def test_the_given_state_is_not_changed(size: int) -> None:
-    for n, method in ((6, Gossip(0.1)), (1, Acid(0.1)), (6, Acid(0.1))):
+    for n, method in ((6, PlainGossip(0.1)), (1, Acid(0.1)), (6, Acid(0.1))):
         graph = family("ring", n)
         problem = Problem.drawn(n, size)
         state = problem.state(method)
@@ -225,7 +225,7 @@ def test_divergence_names_the_worker_and_the_time(size: int) -> None:
     problem.start[2] = 1e200
     time = np.array([0.5, 1.0, 1.5, 2.25, 2.5, 3.75])
     events = Recorded(4, time, np.array([2, 0, 2, 2, 1, 2]), np.full(6, -1))
-    engine = problem.engine(Gossip(1e60), RING, events)
+    engine = problem.engine(PlainGossip(1e60), RING, events)
     with pytest.raises(RuntimeFault, match=r"worker 2, at time 2\.25:.*learning rate"):
         engine.run(np.inf)
 
@@ -234,6 +234,6 @@ def test_divergence_without_gradients_names_the_worker() -> None:
     start = torch.zeros(1, 3, 2, dtype=torch.float64)
     start[0, 1] = torch.inf
     events = Recorded(3, np.array([1.0]), np.array([0]), np.array([2]))
-    engine = Engine(ZeroObjective(3, 2, torch.float64), Gossip().system(1, 1), events, start)
+    engine = Engine(ZeroObjective(3, 2, torch.float64), PlainGossip().system(1, 1), events, start)
     with pytest.raises(RuntimeFault, match="worker 1, by time"):
         engine.run(2.0)

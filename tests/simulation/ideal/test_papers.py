@@ -16,7 +16,7 @@ import pytest
 import torch
 from scipy.sparse.linalg import LinearOperator, eigs
 
-from decent.dynamics import Acid, Array, Dadao, Dynamics, Gossip, System
+from decent.dynamics import Acid, Array, Dadao, Dynamics, PlainGossip, System
 from decent.simulation.ideal.engine import Engine, initial_state
 from decent.simulation.ideal.events import Superposed
 from decent.simulation.ideal.replay import replay
@@ -70,12 +70,12 @@ def deviation(values: Array) -> Any:
 
 
 @pytest.mark.parametrize("graph", [name for name in DECAYS if name != "ring 32"])
-@pytest.mark.parametrize("method", [Gossip(), Acid()], ids=lambda method: method.name)
+@pytest.mark.parametrize("method", [PlainGossip(), Acid()], ids=lambda method: method.name)
 def test_agreement_decays_as_computed(graph: str, method: Dynamics) -> None:
     """Workers start in the slowest mode of the second moments, so decay is exponential."""
     topology, chi_1, chi_2, plain, momentum = DECAYS[graph]
     assert (topology.chi_1, topology.chi_2) == pytest.approx((chi_1, chi_2), rel=1e-4)
-    exponent, replicas, n = plain if method == Gossip() else momentum, 1000, topology.n
+    exponent, replicas, n = plain if method == PlainGossip() else momentum, 1000, topology.n
     system = method.system(topology.chi_1, topology.chi_2)
     rate, mode = slowest(system, topology)
     assert rate == pytest.approx(exponent, abs=1e-6)
@@ -105,7 +105,7 @@ def slowest(system: System, topology: Topology) -> tuple[float, Array]:
     """
     if system.flow.any():
         return decaying(system, topology)
-    rate, mode = decaying(Gossip().system(1.0, 1.0), topology)
+    rate, mode = decaying(PlainGossip().system(1.0, 1.0), topology)
     return rate, np.repeat(mode, len(system.slots), axis=0)
 
 

@@ -19,7 +19,7 @@ from decent.learning.objective import consensus_distance
 from decent.runtime.shared.network_model import HEADER_BYTES
 from decent.simulation import simulate
 from decent.simulation.rounds import DPSGD, METHODS, Problem, Round, follow, get
-from decent.simulation.rounds.encoding import Encoding
+from decent.simulation.rounds.encoding import RowEncoding
 from decent.simulation.rounds.simulated import Clocks, SimulatedChannel
 from decent.worker.codes import codecs
 
@@ -168,10 +168,10 @@ def test_a_mistake_in_a_method_is_explained(mistake: Any) -> None:
 @given(st.lists(st.sampled_from([0.0, 0.0, 1.5, -3e-7]), min_size=1, max_size=40))
 def test_a_message_is_exact_and_the_shorter_of_its_two_forms(values: list[float]) -> None:
     rows = torch.tensor([values])
-    payload = Encoding().encode(rows[0])
-    assert torch.equal(Encoding().decode(payload, rows), rows[0])
+    payload = RowEncoding().encode(rows[0])
+    assert torch.equal(RowEncoding().decode(payload, rows), rows[0])
     assert payload.nbytes == min(4 * len(values), 8 * sum(value != 0 for value in values))
-    assert Encoding().round_trip(rows)[1].tolist() == [payload.nbytes]
+    assert RowEncoding().round_trip(rows)[1].tolist() == [payload.nbytes]
 
 
 @settings(deadline=None)
@@ -179,6 +179,6 @@ def test_a_message_is_exact_and_the_shorter_of_its_two_forms(values: list[float]
 def test_any_bytes_are_a_vector_or_a_protocol_error(data: bytes, codec: str) -> None:
     payload = np.frombuffer(data, np.uint8)
     try:
-        assert Encoding.of(codecs.get(codec)).decode(payload, torch.zeros(1, 10)).shape == (10,)
+        assert RowEncoding.of(codecs.get(codec)).decode(payload, torch.zeros(1, 10)).shape == (10,)
     except ProtocolError:
         assert len(data)

@@ -6,7 +6,7 @@ import math
 import time
 from typing import Any, cast
 
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.runtime.training_process.lifecycle.state import WorkerState
 from decent.topology.summary import summarise_topology
 
@@ -23,7 +23,7 @@ class Reporter:
         world = state.world
         layout = state.inventory.layout
         names = state.settings.method.names
-        self.status: Status = {
+        self.status: WorkerStatus = {
             "worker": world.me,
             "gossip": True,
             "parameters": layout.numel,
@@ -43,11 +43,11 @@ class Reporter:
         """Send this worker's status to the launcher, updated with the fields in `news`."""
         state = self._state
         self.sent_s = time.perf_counter()
-        self.status |= cast(Status, news) | state.session.status()
+        self.status |= cast(WorkerStatus, news) | state.session.status()
         if state.has_stepped:
             counted = self.status["own_steps"] if self.status.get("samples_trained") else 0
             self.status |= cast(
-                Status, {"step": state.progress.step, **state.progress.result_fields()}
+                WorkerStatus, {"step": state.progress.step, **state.progress.result_fields()}
             )
             self.status["batch_size"] = state.progress.batch_size
             new_samples = (self.status["own_steps"] - counted) * state.progress.batch_size

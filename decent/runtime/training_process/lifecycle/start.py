@@ -16,7 +16,7 @@ from decent.runtime.training_process.lifecycle import site_start
 from decent.runtime.training_process.lifecycle.reporter import Reporter
 from decent.runtime.training_process.lifecycle.state import WorkerState
 from decent.runtime.training_process.session import PeerSession, communicator_spec
-from decent.runtime.training_process.site import Site
+from decent.runtime.training_process.site import SiteSteps
 from decent.schedule import Continuous, may_need_plan
 from decent.worker.continuous.step_size import largest_lr_factor
 
@@ -76,7 +76,7 @@ def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[
     state.progress.connect(session, is_shared)
     steps = session.start()
     if world.config.has_sites:
-        state.site = Site(world, session, state.progress, state.checkpointer, while_waiting)
+        state.site = SiteSteps(world, session, state.progress, state.checkpointer, while_waiting)
     if state.checkpointer.found is None:
         has_joined = is_shared and world.rejoins
         state.progress.begin(session.joined_at if has_joined else steps, steps)

@@ -25,7 +25,7 @@ from decent.runtime.training_process.metrics import MetricsLog
 from decent.runtime.training_process.progress import RunProgress
 from decent.runtime.training_process.schedulers import Schedulers
 from decent.runtime.training_process.session import Session
-from decent.runtime.training_process.site import ENDED_BEFORE, Site
+from decent.runtime.training_process.site import ENDED_BEFORE, SiteSteps
 from decent.runtime.training_process.worker_group import process_group_of
 from decent.runtime.world import World
 from decent.schedule import Never
@@ -80,7 +80,7 @@ class WorkerState:
         self.is_closed = False
         self.first_batch: FirstBatch | None = None
         """None before training and after the first step"""
-        self.site: Site | None = None
+        self.site: SiteSteps | None = None
         """None unless this worker has peers, and private data"""
         self.common_numbers: seeding.States | None = None
         """the state of the random generators that all workers had before the training"""

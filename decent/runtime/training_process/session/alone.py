@@ -12,11 +12,11 @@ import numpy as np
 import torch
 from torch import distributed, nn
 
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.learning.site_statistics import SiteStatistics
 from decent.model.run_adapters import merge_adapters
 from decent.model.vector import Layout, load_vector, to_vector
-from decent.runtime.data.leases import Neighbour
+from decent.runtime.data.leases import PeerProgress
 from decent.runtime.world import World
 from decent.worker import CheckpointSpan
 from decent.worker.wire import messages as m
@@ -100,7 +100,7 @@ class Session:
         """Send the progress to the communicator without blocking. Return whether it was sent."""
         return True
 
-    def neighbours(self, wait_s: float | None) -> tuple[m.Progress, dict[int, Neighbour]] | None:
+    def neighbours(self, wait_s: float | None) -> tuple[m.Progress, dict[int, PeerProgress]] | None:
         """Return this worker's progress report and its peers' status; None on a timeout.
 
         After a timeout, a later call returns the answer.
@@ -206,7 +206,7 @@ class Session:
         """Average `vector` over the workers in model precision, at half the traffic of `mean`."""
         return self.mean(vector, weight)
 
-    def status(self) -> Status:
+    def status(self) -> WorkerStatus:
         """Return the communicator's counters, for the worker's status report."""
         return {}
 

@@ -156,7 +156,7 @@ class CommonModelAccess:
         """Wait for a meeting, in which the other workers take part without their scripts."""
         step = max(0, self._shared.steps + training.ahead)
         self._model_sync.sync()
-        self._communicator.send(commands.Progress(training, at_once=False))
+        self._communicator.send(commands.ReportProgress(training, at_once=False))
         if step:
             self._communicator.send(commands.Meet())
         with Reminder(self._world.me, self._world.report) as reminder:

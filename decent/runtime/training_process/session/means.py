@@ -38,16 +38,16 @@ class Means:
         """Ask for the merge, and wait until peers do not change the shared parameters any more."""
         self._communicator.ask(self._next_mean(weight, None), answers.OwnModelFixed)
 
-    def end_merge(self) -> answers.Mean:
+    def end_merge(self) -> answers.MeanTaken:
         """Wait until the merged model has replaced the shared parameters."""
-        answer = self._communicator.ask(commands.OwnModelCopied(), answers.Mean)
+        answer = self._communicator.ask(commands.OwnModelCopied(), answers.MeanTaken)
         self.merged = set(answer.among)
         return answer
 
     def mean(self, vector: Vector, weight: float) -> Vector:
         """Return the weighted mean of `vector` over all workers, in the model's precision."""
         values = np.ascontiguousarray(vector, self._dtype).tobytes()
-        answer = self._communicator.ask(self._next_mean(weight, values), answers.Mean)
+        answer = self._communicator.ask(self._next_mean(weight, values), answers.MeanTaken)
         assert answer.vector is not None
         self._averaged = set(answer.among)
         return np.frombuffer(answer.vector, self._dtype).reshape(vector.shape).astype(np.float64)

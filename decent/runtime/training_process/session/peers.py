@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 
 from decent.dynamics import system_on, with_schedule
 from decent.errors import ConfigError, ModelError
-from decent.files.records import Status
+from decent.files.records import WorkerStatus
 from decent.files.worker_log import say
 from decent.learning import disagreement
 from decent.learning.optimizer import check_step_size
@@ -25,7 +25,7 @@ from decent.model.inventory import ParameterInventory
 from decent.model.kept_weights import KeptWeights, curvature_error
 from decent.model.run_adapters import has_adapters
 from decent.model.vector import load_vector, to_vector
-from decent.runtime.data.leases import Neighbour
+from decent.runtime.data.leases import PeerProgress
 from decent.runtime.shared import answers, commands
 from decent.runtime.shared.communicator_process import CommunicatorProcess, CommunicatorSpec
 from decent.runtime.shared.locks import TrainingLock, TurnCounter
@@ -155,7 +155,7 @@ class PeerSession(Session):
         """about ways in which the workers do not train the same"""
         self._spec = replace(spec, adopts=comparison.adopts)
         shared.begin(steps)
-        self._communicator.send(commands.Begin(comparison.adopts))
+        self._communicator.send(commands.BeginTraining(comparison.adopts))
         self.pid = self._communicator.pid
         parts = shared, self._communicator, self._model_sync
         self.step_end = StepEnd(world, self.limits, *parts, self._hooks, self._lock)
@@ -210,7 +210,7 @@ class PeerSession(Session):
         patience_s = self._spec.settings.limits.start_s + ANSWER_S
         if self._spec.rejoins or self._spec.adopts:  # a large model may take long to arrive
             patience_s = math.inf
-        ready = self._communicator.wait_for(answers.Ready, patience_s)
+        ready = self._communicator.wait_for(answers.CommunicatorReady, patience_s)
         steps = ready.steps
         self.joined_at = ready.step
         self.has_model = ready.has_model
@@ -252,23 +252,23 @@ class PeerSession(Session):
 
     def tell_plan(self, steps: int) -> None:
         if self._spec.settings.awaits_plan:
-            self._communicator.send(commands.Plan(steps))
+            self._communicator.send(commands.SetPlannedSteps(steps))
 
     def tell_progress(self, training: m.Training, at_once: bool) -> bool:
         self._training = training
-        return self._communicator.try_send(commands.Progress(training, at_once))
+        return self._communicator.try_send(commands.ReportProgress(training, at_once))
 
-    def neighbours(self, wait_s: float | None) -> tuple[m.Progress, dict[int, Neighbour]] | None:
+    def neighbours(self, wait_s: float | None) -> tuple[m.Progress, dict[int, PeerProgress]] | None:
         communicator = self._communicator
         if self._has_asked and wait_s is None:  # that answer may be old
-            communicator.wait_for(answers.Peers)
+            communicator.wait_for(answers.PeerList)
             self._has_asked = False
-        answer: answers.Peers | None
+        answer: answers.PeerList | None
         if wait_s is None:
-            answer = communicator.ask(commands.AskForPeers(), answers.Peers)
+            answer = communicator.ask(commands.AskForPeers(), answers.PeerList)
         else:
             self._has_asked = self._has_asked or communicator.try_send(commands.AskForPeers())
-            answer = communicator.receive_message(answers.Peers, wait_s)
+            answer = communicator.receive_message(answers.PeerList, wait_s)
         if answer is None:
             return None
         self._has_asked = False
@@ -358,13 +358,13 @@ class PeerSession(Session):
         Both ends of a parcel give the same `label`. Raises RuntimeFault if any peer is lost.
         """
         command = commands.ExchangeParcels(dict(outgoing), [*senders], label)
-        answer = self._communicator.ask(command, answers.Parcels)
+        answer = self._communicator.ask(command, answers.ReceivedParcels)
         if answer.parcels is None:
             while answer.parcels is None:
                 doing = f"waiting for worker {' and '.join(map(str, answer.awaited))}"
                 say(f"worker {self._world.me}: {doing}. {IF_STUCK}")
                 self._world.report({"doing": doing})
-                answer = self._communicator.wait_for(answers.Parcels)
+                answer = self._communicator.wait_for(answers.ReceivedParcels)
             self._world.report({"doing": ""})
         return answer.parcels
 
@@ -374,7 +374,7 @@ class PeerSession(Session):
 
     def take_memos(self) -> list[ReceivedMemo]:
         """Return the peers' memos that have come since the last call."""
-        return self._communicator.ask(commands.AskForMemos(), answers.Memos).memos
+        return self._communicator.ask(commands.AskForMemos(), answers.ReceivedMemos).memos
 
     def _take_statistics(self) -> list[ReceivedMemo]:
         """Return the sites' new memos. The communicator is asked only if it has some."""
@@ -382,7 +382,7 @@ class PeerSession(Session):
         if arrivals == self._statistics_arrivals:
             return []
         self._statistics_arrivals = arrivals
-        return self._communicator.ask(commands.AskForStatistics(), answers.Memos).memos
+        return self._communicator.ask(commands.AskForStatistics(), answers.ReceivedMemos).memos
 
     def shared_parameters(self) -> dict[int, torch.Tensor]:
         """Return each parameter's part of the shared vector, by the parameter's `id`."""
@@ -427,7 +427,7 @@ class PeerSession(Session):
     def begin_measurements(self) -> None:
         self._means.begin_measurements()
 
-    def status(self) -> Status:
+    def status(self) -> WorkerStatus:
         counters = self._shared.counters()
         exchanges = round(counters["started"] + counters["answered"] + counters["means"])
         zero = time.time() - self._now_s()
@@ -436,7 +436,7 @@ class PeerSession(Session):
             for peer, exchanged_s in self._shared.exchanged_s().items()
         }
         return {
-            **cast(Status, counters),
+            **cast(WorkerStatus, counters),
             "exchanges": exchanges,
             "exchanged_at": exchanged_at,
             "waited_s": self._lock.waited_s,
