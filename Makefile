@@ -1,11 +1,12 @@
 # Everything a person needs, each in one word. `make help` lists the words.
 #
 # The environment is .venv, made when it is first needed and again when pyproject.toml or
-# constraints.txt change. Another Python: make PYTHON=python3.12 demo
+# constraints.txt change. Another Python: make PYTHON=python3.15 demo
 # The newest libraries, without constraints.txt: make clean install CONSTRAINTS=
 # Another build of torch, such as cpu, cu126, rocm7.2 or pypi: make clean install TORCH_BUILD=cu126
 
-PYTHON ?= python3
+# Ray, cvxpy and h5py, which some tests need, have no build for a Python after .python-version.
+PYTHON ?= $(or $(shell command -v python$$(cat .python-version)),python3)
 CONSTRAINTS ?= constraints.txt
 VENV := .venv
 BIN := $(VENV)/bin
@@ -89,9 +90,8 @@ test-long-others: $(DEV)
 	@$(call timed,others,$(BIN)/python -m pytest --long \
 		$(foreach part,$(NAMED),$(addprefix --ignore=tests/,$(LONG_$(part)))))
 
-LOWEST_PYTHON = $(or $(shell command -v python3.11),$(PYTHON))
 test-lowest:
-	@$(call timed,tests,$(LOWEST_PYTHON) tests/lowest.py)
+	@$(call timed,tests,$(PYTHON) tests/lowest.py)
 
 chaos: $(BASE)
 	$(BIN)/decent dev chaos --rate 1.25 --duration 420 --loss-within 5
@@ -167,12 +167,12 @@ same-build:
 # Dependency groups need pip 25.1; the pip that comes with a Python is often older.
 $(BASE): pyproject.toml $(CONSTRAINTS) | $(if $(TORCH_BUILD),same-build)
 	@command -v $(PYTHON) >/dev/null || { \
-		echo "make: there is no $(PYTHON); decent needs Python 3.11 or newer." \
-			"Install one, or name it: make PYTHON=/path/to/python3.11" >&2; exit 1; }
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-		echo "make: decent needs Python 3.11 or newer, and $(PYTHON) is" \
+		echo "make: there is no $(PYTHON); decent needs Python 3.14 or newer." \
+			"Install one, or name it: make PYTHON=/path/to/python3.14" >&2; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || { \
+		echo "make: decent needs Python 3.14 or newer, and $(PYTHON) is" \
 			"$$($(PYTHON) -c 'import platform; print(platform.python_version())')." \
-			"Name another: make PYTHON=/path/to/python3.11" >&2; exit 1; }
+			"Name another: make PYTHON=/path/to/python3.14" >&2; exit 1; }
 	@echo "setting up $(VENV)"
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear $(VENV) || { \
 		echo "make: $(PYTHON) cannot make a virtual environment." \

@@ -28,8 +28,6 @@
 A message is one sentence that a person would say, and then what to do about it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any

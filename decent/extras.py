@@ -4,8 +4,6 @@ decent is not on PyPI, where anybody could publish a package of that name. So a 
 libraries of an extra, and never decent itself.
 """
 
-from __future__ import annotations
-
 import importlib
 from typing import Any
 

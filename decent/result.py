@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Literal, overload
 
 from decent import config as configs
 from decent.errors import ModelError
@@ -18,8 +18,6 @@ from decent.observe.method import describe_method
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
     from torch import nn
-
-Module = TypeVar("Module", bound="nn.Module")
 
 
 @dataclass(frozen=True, repr=False)
@@ -85,7 +83,7 @@ class Result:
         return draw_figure(groups, [x], [y] if isinstance(y, str) else y)
 
     @overload
-    def load_model(self, model: Module) -> Module: ...
+    def load_model[Module: nn.Module](self, model: Module) -> Module: ...
 
     @overload
     def load_model(self, model: None = None) -> nn.Module: ...

@@ -3,8 +3,6 @@
 python docs/measure.py [NAME…]
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Make the tables of messages, files and methods from their declarations in the code."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import textwrap

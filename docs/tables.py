@@ -6,8 +6,6 @@ A table stands between two comments. The first has a name in `TABLES`, and its a
     <!-- end of settings -->
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import defaultdict

@@ -4,8 +4,6 @@ This folder has no `__init__.py`. An editable installation puts the clone on Pyt
 regular package would hide every user's own folder `experiments`.
 """
 
-from __future__ import annotations
-
 import os
 
 import click

@@ -10,8 +10,6 @@ A graph with one exchange per unit of time then has √(2χ₁χ₂). The theore
 at least as e^(−rt), with r = √(μ/L)/(8√2) (Nabli & Oyallon, ICML 2023, Th. 4).
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Simulate runs with given settings, as many at a time as there are cores."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """Lines, bars and labelled axes for the plots of experiments."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The training scripts of the benchmark: a model, its data, an optimizer and a schedule."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Search for a setting, such as a learning rate, that gives the lowest loss."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 

@@ -7,8 +7,6 @@ The result is a folder that transformers opens like any other model. Tests make 
 experiments one that is worth fine-tuning in a few minutes.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path

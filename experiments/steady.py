@@ -6,8 +6,6 @@
 The exit code is 1 if the accuracies of a command are more than 1.5 points apart.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shlex

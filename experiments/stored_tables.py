@@ -1,7 +1,5 @@
 """Store the rows of a measurement, and show them in its experiment's README."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Texts of four people, and others to train their common base on, all from installed packages."""
 
-from __future__ import annotations
-
 import importlib.util
 import random
 import sysconfig

@@ -1,7 +1,5 @@
 """Small trainings with the default method, in virtual time, and on one machine."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from functools import cache

@@ -1,7 +1,5 @@
 """Emulate hosts whose uplinks have a limited rate. This needs root."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

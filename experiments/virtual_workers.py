@@ -4,8 +4,6 @@ Only payloads count against a link: the small models stand for large ones, whose
 negligible.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence

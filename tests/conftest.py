@@ -4,8 +4,6 @@ Property tests draw the same examples each time, so that a pass is a pass; `EXAM
 searches further, at random.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import socket

@@ -5,11 +5,9 @@ transformers than others allow. These are in .venv-lowest/later, which takes all
 from the first. An environment is made again when its versions change.
 
 torch is not the lowest, whose wheel for Linux needs gigabytes of CUDA libraries: constraints.txt
-decides on it. This script needs only the standard library of Python 3.11, because some of the
-lowest versions have no wheels for a later Python.
+decides on it. This script needs only the standard library. It runs on Python 3.14, because the
+lowest versions have no wheels for a later one.
 """
-
-from __future__ import annotations
 
 import os
 import subprocess
@@ -23,13 +21,11 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 BASE = ROOT / ".venv-lowest/base"
 LATER = ROOT / ".venv-lowest/later"
-PACKAGES = "lib/python3.11/site-packages"
+PACKAGES = "lib/python3.14/site-packages"
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 EXTRAS: dict[str, list[str]] = PROJECT["optional-dependencies"]
 
 TOOLS = ["msgpack", "pytest", "pytest-timeout", "pytest-xdist"]
-INDIRECT = ["pyarrow==21.0.0"]
-"""the lowest that trl allows. The latest needs numpy 2, and does not say so"""
 
 OWN = "lowest_extras.py"
 UNCHANGED = "attached/test_frameworks.py::test_a_generated_script"
@@ -91,12 +87,12 @@ TESTS_IN_LATER = {
 
 
 def lowest_versions(extras: Iterable[str]) -> list[str]:
-    """Return requirements such as "numpy==1.26", for the dependencies and these extras."""
+    """Return requirements such as "numpy==2.3.2", for the dependencies and these extras."""
     bounds = {*PROJECT["dependencies"], *(each for extra in extras for each in EXTRAS[extra])}
     pins = [each.replace(">=", "==") for each in bounds if not each.startswith("torch>")]
     # scripts may also import it under its other name
     lightning = [f"pytorch-{each}" for each in pins if each.startswith("lightning==")]
-    return sorted([*pins, *lightning, *INDIRECT])
+    return sorted([*pins, *lightning])
 
 
 def install(environment: Path, extras: Iterable[str], below: Path | None = None) -> None:
@@ -130,8 +126,8 @@ def tests_pass(environment: Path, groups: Iterable[list[str]]) -> bool:
 
 
 def main() -> int:
-    if sys.version_info[:2] != (3, 11):
-        sys.exit("the lowest versions need Python 3.11. Run: make PYTHON=python3.11 test-lowest")
+    if sys.version_info[:2] != (3, 14):
+        sys.exit("the lowest versions need Python 3.14. Run: make PYTHON=python3.14 test-lowest")
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # pip compiles nothing
     os.environ["DECENT_NO_DISCOVERY"] = "1"
     start_s = time.monotonic()

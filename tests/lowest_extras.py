@@ -1,7 +1,5 @@
 """Short tests of extras, which only tests/lowest.py runs."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Imports run one way, and heavy libraries are imported only where they are needed."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Which method a run gets: by each way to start it, and with each key that is set."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Numbers out of bounds and invalid files are refused with their names, in one line."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

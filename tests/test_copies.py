@@ -1,7 +1,5 @@
 """A run folder gets copies of live files and of logs, and is tried before a run begins."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

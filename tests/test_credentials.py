@@ -3,8 +3,6 @@
 All tokens are drawn here, in the forms that their services document.
 """
 
-from __future__ import annotations
-
 import string
 from itertools import cycle
 from pathlib import Path

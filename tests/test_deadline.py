@@ -1,7 +1,5 @@
 """`--for` and `--until`."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A digest detects every change of a file."""
 
-from __future__ import annotations
-
 import errno
 import shutil
 import subprocess

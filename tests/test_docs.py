@@ -1,7 +1,5 @@
 """The documentation is correct where a program can check it: code, commands, keys, links."""
 
-from __future__ import annotations
-
 import ast
 import pkgutil
 import re

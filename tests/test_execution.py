@@ -1,7 +1,5 @@
 """`decent.run`: complete runs of real processes and simulations, started from Python."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

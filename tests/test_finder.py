@@ -1,7 +1,5 @@
 """A user's file runs once in a process, and again after it has changed."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import sys

@@ -1,7 +1,5 @@
 """Files are written completely or not at all: their modes and names, and what errors leave."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -4,8 +4,6 @@ decent is in no registry. So it is installed only from a path or a repository, a
 package that the project tells users to install is one that it knows.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import tomllib

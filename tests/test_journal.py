@@ -1,7 +1,5 @@
 """Journals are cut to a length, rotated, and keep working when the disk is full."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

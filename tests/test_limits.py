@@ -1,7 +1,5 @@
 """Limits of size and nesting in TOML and `--set`, and the table of all limits in the docs."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

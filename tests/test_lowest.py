@@ -1,7 +1,5 @@
 """tests/lowest.py runs rarely, so its lists are checked here."""
 
-from __future__ import annotations
-
 import lowest
 
 

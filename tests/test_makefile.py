@@ -1,7 +1,5 @@
 """Which build of torch `make` installs. Stand-ins take the place of Python and the GPUs' tools."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Run the console blocks of each users' page in one shell, as a reader would paste them."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

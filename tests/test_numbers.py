@@ -1,7 +1,5 @@
 """Rates with units, such as "20Mbit"."""
 
-from __future__ import annotations
-
 import pytest
 
 from decent.config import from_dict, load

@@ -1,7 +1,5 @@
 """Pages on writing your own parts: their code is correct, and their tests pass."""
 
-from __future__ import annotations
-
 import importlib
 import re
 import sys

@@ -1,7 +1,5 @@
 """A wait of a command ends, or says what it waits for. Each test blocks until it has said so."""
 
-from __future__ import annotations
-
 import io
 import socket
 import sys

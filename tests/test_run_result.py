@@ -1,7 +1,5 @@
 """What `decent.run` takes and returns: keywords, mistakes, curves, figures and the model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

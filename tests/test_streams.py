@@ -1,7 +1,5 @@
 """Streams to full disks, and processes that start without standard streams."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

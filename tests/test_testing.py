@@ -1,7 +1,5 @@
 """Faults of `decent.testing` begin at their step, and both ways to average survive them."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Text as editors and shells save it."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import lzma

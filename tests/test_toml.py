@@ -1,7 +1,5 @@
 """What decent writes as TOML, tomllib reads as the same."""
 
-from __future__ import annotations
-
 import tomllib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A Windows path in TOML's double quotes gets advice, whether or not it is valid TOML."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

@@ -1,5 +1,4 @@
-# `.ci/run` for each change. Each week, all tests and the real programs, with the
-# newest Python and libraries.
+# `.ci/run` for each change. Each week, all tests and the real programs, with the newest libraries.
 name: ci
 
 on:
@@ -22,7 +21,7 @@ jobs:
     if: github.event_name == 'push' || github.event_name == 'pull_request'
     runs-on: ubuntu-latest
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init --shm-size 2g
     timeout-minutes: 60
     steps:
@@ -36,7 +35,7 @@ jobs:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
     container:
-      image: python:3-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init --shm-size 2g
     timeout-minutes: 330
     steps:
@@ -45,14 +44,13 @@ jobs:
           fetch-depth: 0
       - uses: mamba-org/setup-micromamba@v2
       - run: git config --global --add safe.directory "$PWD"
-      - run: apt-get update && apt-get install -y python3.11-venv # for the lowest versions
       - run: CONSTRAINTS='' .ci/run all
 
   programs:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
     container:
-      image: python:3-bookworm
+      image: python:3.14-bookworm
       options: --init --shm-size 2g
     timeout-minutes: 150
     steps:

@@ -4,8 +4,6 @@ A command imports what it needs when it runs, so that --help is fast. Exit codes
 run failed or lost a worker; 2 the input is invalid, and nothing was started; 130 interrupted.
 """
 
-from __future__ import annotations
-
 import click
 
 from decent import __version__

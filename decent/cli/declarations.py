@@ -10,8 +10,6 @@ Python does not keep that string, so the source is parsed. Nothing is imported, 
 to be fast.
 """
 
-from __future__ import annotations
-
 import ast
 from contextlib import suppress
 from dataclasses import dataclass

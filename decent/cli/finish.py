@@ -1,7 +1,5 @@
 """`decent finish`: end the training of all workers now, and merge."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

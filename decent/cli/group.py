@@ -1,7 +1,5 @@
 """The class of decent's command groups: it prints errors in one line and sets the exit code."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import io
@@ -74,8 +72,6 @@ class CommandGroup(click.Group):
                 message = f"{error.filename}: {message}"
             _exit_with_error(ctx, message, 1)
         except (MemoryError, RuntimeError) as error:
-            if isinstance(error.__cause__, KeyboardInterrupt):  # while Python 3.11 made a class
-                _exit_interrupted(ctx)
             if not isinstance(error, MemoryError) and "allocate" not in str(error):
                 raise
             _exit_with_error(ctx, f"not enough memory ({describe_exception(error)})", 1)

@@ -1,7 +1,5 @@
 """`decent keygen`: make the keys of a worker, or the secret token of a run."""
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`decent leave`: let workers of this machine leave a run before its end."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -4,8 +4,6 @@ Options that set a key of a configuration are made from the declaration of the k
 `option_for_setting`.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Sequence
@@ -14,7 +12,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -22,7 +20,6 @@ from decent.cli import declarations
 from decent.errors import ConfigError
 from decent.inputs import deadline, trust
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 Target = str | tuple[str, str] | None
 """the name or the file of a configuration, or a name and a file that changes it"""
 FILE = click.Path(path_type=Path)
@@ -37,7 +34,7 @@ def flag_name(key: str) -> str:
     return key.removesuffix(".name").rpartition(".")[2]
 
 
-def option_for_setting(
+def option_for_setting[Command: Callable[..., Any]](
     key: str, *names: str, settings: str = "Config", **changes: Any
 ) -> Callable[[Command], Command]:
     """Return a click option for the setting `key`, with that setting's type and description.
@@ -172,12 +169,14 @@ trusted_code = click.option(
 """For commands that read a folder, because it may come from somebody else."""
 
 
-def output_file_option(help: str, required: bool = False) -> Callable[[Command], Command]:
+def output_file_option[Command: Callable[..., Any]](
+    help: str, required: bool = False
+) -> Callable[[Command], Command]:
     """Return the option -o of a command that writes one file."""
     return click.option("-o", "--out", type=FILE, required=required, metavar="FILE", help=help)
 
 
-def place_option(**changes: Any) -> Callable[[Command], Command]:
+def place_option[Command: Callable[..., Any]](**changes: Any) -> Callable[[Command], Command]:
     """Return the option --place of a command that runs on one of several machines."""
     arguments: dict[str, Any] = {
         "metavar": "K[-L]",
@@ -215,7 +214,7 @@ def progress_on_stderr() -> AbstractContextManager[Callable[..., None]]:
     return progress_line(make_console(stderr=True))
 
 
-def option_group(*options: Any) -> Callable[[Command], Command]:
+def option_group[Command: Callable[..., Any]](*options: Any) -> Callable[[Command], Command]:
     """Return a decorator that adds these options to a command, in this order."""
 
     def add(command: Command) -> Command:

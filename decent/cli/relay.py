@@ -1,7 +1,5 @@
 """`decent relay`: where the workers of runs meet, on a machine that does not train."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

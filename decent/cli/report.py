@@ -1,7 +1,5 @@
 """`decent report`: explain a run on a page, check it, draw a figure, or export curves or events."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -4,8 +4,6 @@ terminal, print the results, and return the exit code.
 `decent.execution` carries out the run.
 """
 
-from __future__ import annotations
-
 import textwrap
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """`decent simulate`: train on this machine, with modelled links or instant exchanges."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """`decent tasks`: list the built-in tasks."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 import click

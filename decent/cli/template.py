@@ -1,7 +1,5 @@
 """`decent template`: write the file that starts a run on a cluster."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """`decent top`: watch a run that was started elsewhere."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path

@@ -19,8 +19,6 @@ format 2 has it, and so on. A file without a number takes all steps, so a step l
 newer already.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Any

@@ -4,8 +4,6 @@ A worker lists its checkpoints in `workers/<id>/checkpoints.json`. Format 1 had 
 format 2 it was the list of their spans alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any

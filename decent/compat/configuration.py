@@ -3,8 +3,6 @@
 Neither has a number before format 3, so they cannot be told apart.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 KEYS = {

@@ -3,8 +3,6 @@
 Unlike settings that a user writes, this file has every table that its release knew.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -12,8 +12,6 @@ Since format 4, means have the reports of their worker and the verdict on them. 
 added further keys. Since format 9, gossip divides a model with wide matrices into other pieces.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Format 1 did not count means over all workers, since it had none. Format 2 did n
 coordinates of the state.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 

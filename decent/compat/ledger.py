@@ -15,8 +15,6 @@ Where a part of chunk c is in account, chunk c has the sums over that part in fo
 WHOLE + c those over all of it, so that the two ends of an exchange are compared in all values.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -3,8 +3,6 @@
 Format 1 also had numbers that follow from the arrays beside it, and the versions of libraries.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 REMOVED = {"version", "count", "sizes", "pi", "held_out", "versions"}

@@ -5,8 +5,6 @@ batches as a network `prior_corrected` around the trained one. Keys beginning wi
 diffusers.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 

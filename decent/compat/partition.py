@@ -3,8 +3,6 @@
 Format 1 also had `centres`, the mean feature of each cluster.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 

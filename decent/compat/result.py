@@ -4,8 +4,6 @@ Format 2 added `ended`, `planned`, `buffers`, `notes` and the total of `wait_ms`
 a finished run needs them.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -3,8 +3,6 @@
 Format 1 named the run's script here. Since format 2 it stands in `config.toml`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 TASKS_OWN = "task", "optimizer", "batch_size", "steps", "method", "simulation"

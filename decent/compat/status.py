@@ -3,8 +3,6 @@
 Format 1 had no such file. In format 2 it was the list of the workers' states alone.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 

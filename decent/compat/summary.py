@@ -4,8 +4,6 @@ Format 2 added `environment`, `buffers` and `notices`, and to each worker `ended
 total of `wait_ms`. Format 3 added `how_to_merge`. Format 4 added `averaging`, `method` and `codec`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 Dict = dict[str, Any]

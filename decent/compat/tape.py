@@ -9,8 +9,6 @@ folder opens like that of any other run.
     ["epoch", …]                   0.2.0 began with its first event
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from decent.compat import FORMAT, KEY, check_format_number

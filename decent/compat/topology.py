@@ -3,8 +3,6 @@
 Format 1 gave the links of graphs, but not of TOML files, as one way in seconds and bits per second.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 UNITS = {"latency_s": ("round_trip_ms", 2000.0), "bandwidth_bps": ("bandwidth_mbps", 1e-6)}

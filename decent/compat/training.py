@@ -3,8 +3,6 @@
 Format 1 had one optimizer, no digest beside the file, and did not say whose the checkpoint is.
 """
 
-from __future__ import annotations
-
 import zipfile
 from pathlib import Path
 from typing import Any
@@ -56,7 +54,7 @@ def is_format_1(path: Path) -> bool:
         with zipfile.ZipFile(path) as archive:
             trees = [name for name in archive.namelist() if name.endswith("/data.pkl")]
             return len(trees) == 1 and b"whose" not in archive.read(trees[0])
-    except (zipfile.BadZipFile, OSError):
+    except zipfile.BadZipFile, OSError:
         return False
 
 

@@ -4,8 +4,6 @@ Format 1 stored a router that was trained on balanced batches as the trained net
 which was added to its logits. Now the logits of the network itself are right.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from decent.errors import ModelError

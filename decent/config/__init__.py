@@ -16,8 +16,6 @@ A `Config` is complete: `decent.config.averaging` fills in the method when it is
 checked before anything starts.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping

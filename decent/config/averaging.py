@@ -24,8 +24,6 @@ complete configuration lists in `defaulted` the keys that the user has not set. 
 or sent to another machine, and a script can still replace these keys there, and only these.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any, Literal
 

@@ -5,8 +5,6 @@ so counts as the user's own code. The files are named after their content, and a
 that resume.
 """
 
-from __future__ import annotations
-
 import hashlib
 import keyword
 import re

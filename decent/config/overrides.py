@@ -4,8 +4,6 @@ A setting changes its key and no other. The exception is a new name, such as `ta
 options that were written for the former name do not apply to it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any

@@ -6,8 +6,6 @@ method by its name, or a user's own by "package.module:object", which is a `Dyna
 function that returns one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

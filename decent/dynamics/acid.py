@@ -18,8 +18,6 @@ Decentralized Deep Learning" (NeurIPS 2023), the dynamics with momentum of §3 a
 Unlike in its published code, drift is applied before an exchange, never after.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

@@ -23,8 +23,6 @@ more exchanges than the proof assumes. At χ₁χ₂ = ½ both agree, and E|x �
 fast as e^(−t·√(μ/L)/(8√2)).
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar, Literal

@@ -18,8 +18,6 @@ Source: Douillard et al., "DiLoCo: Distributed Low-Communication Training of Lan
 (2023), Algorithm 1, with Nesterov's momentum as in torch.optim.SGD. Its local steps use AdamW.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import ClassVar

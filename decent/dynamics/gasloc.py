@@ -12,8 +12,6 @@ any time.
 Source: Cagnasso, Belilovsky & Oyallon (arXiv 2606.11081).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

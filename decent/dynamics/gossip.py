@@ -9,8 +9,6 @@ place of γ, and only the ratios of k over the slots matter. Sources: Boyd, Ghos
 al., "Asynchronous decentralized parallel SGD" (AD-PSGD, ICML 2018), Algorithm 1, for the gradients.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -12,8 +12,6 @@ Source: Kolehmainen et al., "NoLoCo: No-all-reduce Low Communication Training Me
 Models" (arXiv 2506.10911), as in `decent.simulation.rounds`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

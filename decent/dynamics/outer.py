@@ -6,8 +6,6 @@ them a step of the anchor itself, with a momentum m that each worker keeps.
     outer step   (x, a, m) ← O (x, a, m),   after which x = a
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

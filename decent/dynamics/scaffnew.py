@@ -15,8 +15,6 @@ place of all workers. SCAFFOLD (Karimireddy et al., ICML 2020) does the same if 
 part in every round.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -15,8 +15,6 @@ any constants. The form generalises eq. 3 of DADAO (Nabli & Oyallon, ICML 2023).
 define it, in the simplest way; faster code is tested against them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

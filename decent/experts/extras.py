@@ -1,7 +1,5 @@
 """Check a model's path before an optional package loads it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

@@ -22,8 +22,6 @@ networks that are trained alone have weights that are averaged over time.
 Networks for images draw previews meanwhile (`previews`), which do not influence the training.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator
 from functools import cached_property, partial

@@ -4,8 +4,6 @@ The receiver says what it has of a file, the sender goes on after that if it is 
 the file appears under its name once its digest is right. The callers carry the bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import BinaryIO

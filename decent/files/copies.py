@@ -8,8 +8,6 @@ A bucket uploads a log only when it has been closed for a while. So each checkpo
 of it up to date, which replaces the log if that was lost with its machine.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -7,8 +7,6 @@ digest never belongs to another version of the file, even if the process is kill
 detects changes by disks, copies and people. It is not a signature; see `trust` for that.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A worker's hidden folder, which has its script's files below their absolute paths."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

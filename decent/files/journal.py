@@ -17,8 +17,6 @@ applies to all lines up to the next one with a number, because an older journal 
 When a journal is closed it gets a digest (see `digests`), which is removed when it is opened again.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

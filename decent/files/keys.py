@@ -5,8 +5,6 @@ and must stay secret; NAME.pub holds the public key. `decent keygen` writes both
 Error messages never show the content of such a file.
 """
 
-from __future__ import annotations
-
 import os
 import string
 import tomllib
@@ -87,7 +85,7 @@ def read_keys(path: Path) -> Keys:
 def _parse_keys(path: Path, data: bytes) -> Keys:
     try:
         table = tomllib.loads(text_files.decode(data, path))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         table = {}
     table = compat.upgrade_data("keys", table, path)
     if set(table) != {"public", "secret"} or not all(

@@ -4,8 +4,6 @@ They are far above what a real input needs. Their purpose is that a wrong file, 
 data set in place of a configuration, is refused before it fills the memory or the stack.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ These descriptions come from other people. So their texts are made printable and
 they are read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Literal
@@ -147,7 +145,7 @@ def read_machines(folder: Path) -> list[MembershipRecord]:
     try:
         data = read_stored(RunFolder(folder).machines, "machines")
         found = msgspec.convert(data, _MachinesFile, str_keys=True)
-    except (OSError, DamagedFile, msgspec.ValidationError):
+    except OSError, DamagedFile, msgspec.ValidationError:
         return []
     return found.machines
 

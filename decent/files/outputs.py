@@ -5,8 +5,6 @@ of them, and a file system may be read-only, have rules of its own (/proc), or l
 names.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import time
@@ -122,7 +120,7 @@ def new_folder(given: Path | None, name: str, continues: bool = False) -> Iterat
         folder = OutputFolder(wanted, keep=continues)
         try:
             yield folder
-        except (InputError, KeyboardInterrupt):
+        except InputError, KeyboardInterrupt:
             if not folder.keep:
                 for each in wanted.iterdir():
                     if each.is_dir():

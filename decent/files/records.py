@@ -4,8 +4,6 @@ They are dictionaries with known keys, because programs index them, and files st
 The tables of docs/files.md are made from their descriptions.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, NotRequired, TypedDict

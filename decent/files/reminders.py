@@ -4,8 +4,6 @@ docs/troubleshooting.md lists all waits. A worker's loops use `runtime.shared.wa
 informs the launcher.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The names of all files in a run folder. docs/files.md lists them with these descriptions."""
 
-from __future__ import annotations
-
 import os
 import zlib
 from pathlib import Path

@@ -7,8 +7,6 @@ and afterwards they follow the earlier rows. Rows that were written after its ch
 off, because the script will write them again.
 """
 
-from __future__ import annotations
-
 import filecmp
 import gc
 import os

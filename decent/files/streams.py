@@ -2,8 +2,6 @@
 has ended, the text is lost and the program continues.
 """
 
-from __future__ import annotations
-
 import io
 import os
 from collections.abc import Callable
@@ -45,7 +43,7 @@ def without_write_errors(stream: Any) -> Any:
         if WINDOWS and stream.isatty():  # only Python's own stream writes Unicode to a console
             return stream
         return open_text(stream.fileno(), stream.encoding, stream.errors)
-    except (AttributeError, OSError, ValueError):
+    except AttributeError, OSError, ValueError:
         return stream
 
 

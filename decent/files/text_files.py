@@ -5,8 +5,6 @@ Text is UTF-8, with or without a byte-order mark, and its file may be compressed
 returned has "\\n" at the end of each line.
 """
 
-from __future__ import annotations
-
 import codecs
 import io
 import re

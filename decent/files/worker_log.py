@@ -1,7 +1,5 @@
 """Write decent's messages to a worker's log, which also has all output of the user's script."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

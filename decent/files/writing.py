@@ -1,7 +1,5 @@
 """Files that are written completely or not at all, and locks on the folders of runs."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -5,8 +5,6 @@ format of the traces of spot machines in Bamboo (Thorpe et al., NSDI 2023). A he
 another unit, another order, and further columns.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterator

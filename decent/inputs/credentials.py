@@ -1,7 +1,5 @@
 """Find tokens and passwords in texts and arguments, by known patterns and variable names."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from itertools import pairwise

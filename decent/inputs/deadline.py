@@ -1,7 +1,5 @@
 """The time at which a run ends at the latest: `--for 8h`, `--until 07:00`."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime, time, timedelta
 
@@ -34,7 +32,7 @@ def deadline_at(moment: str, now: datetime) -> datetime:
         if not re.match(r"\d\d?:", text):
             return datetime.fromisoformat(text).astimezone()
         clock = time.fromisoformat(re.sub(r"^\d:", r"0\g<0>", text))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ConfigError(
             f"--until {moment} is not a time", remedy='write 07:00, or "2027-01-31 07:00"'
         ) from None

@@ -9,8 +9,6 @@
 installed wheel.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import importlib

@@ -5,8 +5,6 @@ berlin slots=2          as MPI writes it
 berlin,2                a table, with or without a header such as `host,workers`
 """
 
-from __future__ import annotations
-
 import re
 import warnings
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ A command in a cell gets a pseudo-terminal. But nothing that the user types reac
 notebook cannot move the cursor up.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

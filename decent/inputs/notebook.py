@@ -1,7 +1,5 @@
 """Read the code cells of a Jupyter notebook, which workers run in the place of a script."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re
@@ -157,7 +155,7 @@ def _as_python(source: str) -> str:
 
     try:
         return f"import IPython\n{TransformerManager().transform_cell(source)}"
-    except (SyntaxError, RuntimeError):
+    except SyntaxError, RuntimeError:
         return ""
 
 

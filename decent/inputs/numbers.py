@@ -1,7 +1,5 @@
 """Numbers in configurations: types with bounds, and quantities with units such as "20Mbit"."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Annotated

@@ -7,8 +7,6 @@
 A script brings its own model, data and optimizer, so some keys cannot be used with one.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Reads and writes TOML, in files and as KEY=VALUE on the command line."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 import warnings
@@ -9,12 +7,13 @@ from datetime import date, time
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import tomli_w
 
 from decent import compat
 from decent.errors import ConfigError, InputWarning
 from decent.files import limits, text_files
-from decent.inputs.validation import Table, convert
+from decent.inputs.validation import convert
 
 MAX_BYTES = 16 * limits.MIB
 KEY_PART = r"""[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+'"""
@@ -31,7 +30,7 @@ HOW_TO_WRITE = (
 )
 
 
-def load(path: Path, kind: type[Table], stored: str = "") -> Table:
+def load[Table: msgspec.Struct](path: Path, kind: type[Table], stored: str = "") -> Table:
     """Return the content of a TOML file as the struct `kind`.
 
     If `stored` names a module of `decent.compat`, the file may have an older format. Raises

@@ -5,8 +5,6 @@ folder may be a copy from anyone, so names read from a folder are imported only 
 in, or if the user has named them too (`add_trusted`, `--trust`).
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping
@@ -58,7 +56,7 @@ def _same_code(first: str, second: str) -> bool:
 def _same_file(named: str, trusted: str) -> bool:
     try:
         return Path(named).samefile(os.path.expanduser(trusted))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

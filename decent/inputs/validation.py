@@ -5,25 +5,24 @@ A table that names something has its options next to the name: `[task]` `name = 
 `options`.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import reprlib
 from functools import cache
-from typing import Any, NamedTuple, TypeVar, get_args
+from typing import Any, NamedTuple, get_args
 
 import msgspec
 
 from decent.errors import ConfigError, InputError, closest_match, did_you_mean
 
-Table = TypeVar("Table", bound=msgspec.Struct)
 UNITS = {"s": ", in seconds", "kib": ", in KiB", "mbps": ", in Mbit/s"}
 """by the last word of a key"""
 _fields_of = cache(msgspec.structs.fields)  # which evaluates all annotations in each call
 
 
-def convert(data: Any, kind: type[Table], error: type[InputError] = ConfigError) -> Table:
+def convert[Table: msgspec.Struct](
+    data: Any, kind: type[Table], error: type[InputError] = ConfigError
+) -> Table:
     """Validate nested dicts, and convert them to the struct `kind`. Raises `error` if invalid."""
     data = _nest_extra_keys_in_options(data, kind, "", None, error)
     try:

@@ -16,8 +16,6 @@ then continues at the batch where training stopped. A slow worker skips steps, s
 together: its schedulers follow, and `trainer.global_step` counts its own steps only.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

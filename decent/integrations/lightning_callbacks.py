@@ -1,7 +1,5 @@
 """Helpers for the Lightning callbacks; they import neither lightning nor pytorch_lightning."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch.optim.swa_utils import AveragedModel

@@ -17,8 +17,6 @@ The Trainer computes where to resume before it calls any callback, and then alwa
 epoch. So the callback lets the data loader skip the batches that were read, and corrects the epoch.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

@@ -5,8 +5,6 @@ workers meet at a rendezvous server in the process that has started them; if tha
 ends all actors.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import secrets

@@ -8,8 +8,6 @@ the difference.
 Every setting has to be equal, unless `MAY_DIFFER` lists it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex
@@ -277,7 +275,7 @@ class SettingsMatchCheck:
             return
         try:
             theirs: LaunchSettings = read_json(self._files.worker(first).terms, LaunchSettings)
-        except (OSError, DamagedFile):
+        except OSError, DamagedFile:
             return
         whose = f"the machine of worker {first}"
         self._terms.check(theirs, whose, may_be_edited=self._is_invited)

@@ -1,7 +1,5 @@
 """Train each local worker alone, as a baseline that shows what joining the run has gained."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from datetime import datetime, timedelta

@@ -5,8 +5,6 @@ rendezvous server, which also passes on the results. So every machine ends with 
 summary of the whole run, and an exit code that tells whether all of it succeeded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Checks that this machine has enough memory, file descriptors and GPUs for its workers."""
 
-from __future__ import annotations
-
 import warnings
 
 from decent.config import Config

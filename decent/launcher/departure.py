@@ -1,7 +1,5 @@
 """Ask workers of a run on this machine to leave it before its end, or to end it for all."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from pathlib import Path

@@ -5,8 +5,6 @@ How machines find each other is up to a `MachineConnection`: `assigned` has that
 and `friends.invited` that of an invited run.
 """
 
-from __future__ import annotations
-
 import secrets
 import socket
 import time

@@ -6,8 +6,6 @@ The run's token is sent over the standard input of ssh, and after it one line fo
 the connection breaks, the run continues.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import secrets
@@ -315,7 +313,7 @@ def relay_output(
             if not stopping and any(process.poll() in fatal for process in running.values()):
                 stop(False)
                 stopping = True
-        except (KeyboardInterrupt, queue.Empty):
+        except KeyboardInterrupt, queue.Empty:
             stop(stopping)
             stopping = True
     return max(process.wait() for process in running.values()), stopping

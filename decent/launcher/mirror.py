@@ -5,8 +5,6 @@ of its model (`common_start`), and its result (`learning.result`). A `RunFolderM
 files to the other machines, and writes theirs. It also writes which machines and relays there are.
 """
 
-from __future__ import annotations
-
 import hashlib
 import socket
 import sys

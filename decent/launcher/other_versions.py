@@ -4,11 +4,8 @@ That is the sender's name and id, and its published terms. `LaunchSettings.check
 refuses these.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -17,7 +14,6 @@ from decent.transport.versions import Version
 
 TERMS = WorkerFolder(Path(), 0).terms.name
 Files = dict[int, dict[str, str]]
-Terms = TypeVar("Terms")
 
 
 class SendingMachine(msgspec.Struct):
@@ -58,7 +54,7 @@ def versions_in_message(heading: CommonHeader) -> dict[int, VersionHeader]:
     return read_terms(heading.files, VersionHeader)
 
 
-def read_terms(files: Files | None, kind: type[Terms]) -> dict[int, Terms]:
+def read_terms[Terms](files: Files | None, kind: type[Terms]) -> dict[int, Terms]:
     """Decode each worker's terms in a message's `files` as `kind`, and skip invalid ones."""
     found = {}
     for worker, texts in (files or {}).items():

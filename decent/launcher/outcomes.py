@@ -1,7 +1,5 @@
 """Combines the results of all machines, also those that left or failed, into the run's outcome."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

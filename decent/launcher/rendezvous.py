@@ -5,8 +5,6 @@ claim their workers, and agree on the id of the run. Every other machine runs a 
 run does not depend on the first, and machines can join at any of them (see `servers`).
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 import socket

@@ -9,8 +9,6 @@ may change. A folder is trusted if this user owns it and it is where the run beg
 from anyone, so the code that it would run has to be named (see `trust`).
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

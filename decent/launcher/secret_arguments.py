@@ -4,8 +4,6 @@ The configuration of a run has `HIDDEN` in their place. The true arguments are i
 user's home that nobody else can read, so that the run can resume.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from contextlib import suppress

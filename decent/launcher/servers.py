@@ -13,8 +13,6 @@ with the key of `keyring`. Each message says its protocol. Of one with another p
 gets only the sender's terms.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import os
@@ -506,7 +504,7 @@ def accepts_connections(place: Place) -> bool:
     """
     try:
         socket.create_connection((place[0].strip("[]"), place[1]), ANSWER_S).close()
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
     return True
 

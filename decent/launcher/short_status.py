@@ -4,8 +4,6 @@ A server passes the status of each machine on to all others, so every byte count
 The earlier status, the *base*, was sent whole to the same server.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 import zlib
@@ -36,7 +34,7 @@ def pack(base: MembershipRecord, status: MembershipRecord) -> bytes | None:
             math.nan if status.steps_per_s is None else status.steps_per_s,
             math.nan if status.loss is None else status.loss,
         )
-    except (struct.error, OverflowError):
+    except struct.error, OverflowError:
         return None
     return packed if unpack({key_of(base): base}, packed) == status else None
 

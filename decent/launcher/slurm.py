@@ -1,8 +1,6 @@
 """Runs workers as a step of a Slurm job: `srun` starts one for each task, and they meet on the
 first node. Slurm does not restart a worker that dies, and the others continue."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets
@@ -79,5 +77,5 @@ def _answer_of(*command: str) -> str:
     """Return the output of a command of Slurm; empty if it does not answer."""
     try:
         return subprocess.run(command, capture_output=True, text=True, timeout=ANSWER_S).stdout
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""

@@ -1,7 +1,5 @@
 """Finds the checkpoints that a machine can resume from, and backs up those that get replaced."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -5,8 +5,6 @@ supervisor restarts the dead worker up to `runtime.restarts` times; after that i
 and the others merge without that worker.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,8 +1,6 @@
 """A worker's process as its supervisor sees it: its status, why it has ended, and which
 programs it runs in the place of a training."""
 
-from __future__ import annotations
-
 import shlex
 import signal
 import textwrap
@@ -105,7 +103,7 @@ class WorkerProcess:
                     self.status.pop("result", None)
                 self.status |= cast(WorkerStatus, known)
                 self.reported_s = time.perf_counter()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             pipe.close()
 
     def exit_reason(self, code: int) -> ExitReason:

@@ -1,7 +1,5 @@
 """Training code that real and simulated runs share: the `Task` interface, its loop, optimizers."""
 
-from __future__ import annotations
-
 from decent.learning.task import Task
 from decent.learning.trainer import Trainer
 

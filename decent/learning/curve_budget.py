@@ -1,7 +1,5 @@
 """How many points a curve gets with `records = "auto"`, where measuring takes real time."""
 
-from __future__ import annotations
-
 AUTO_RECORDS = 10
 """the most points after the start"""
 FREE_S = 2.0

@@ -3,8 +3,6 @@
 That may be intended, so it only causes warnings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypedDict
 

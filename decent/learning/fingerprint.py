@@ -4,8 +4,6 @@ A fingerprint is a digest of a data set's length, and of a few of its values if 
 No sample is loaded, because that may be random, take long, or open files before a loader forks.
 """
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import re

@@ -4,8 +4,6 @@ A task with the method `held_out_loss` can measure the loss of any model on one 
 data. The mean loss of a model on the data of all workers is Σ_w total_w / Σ_w count_w.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Find the class of each sample in a user's data set, if possible without loading the samples."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sized
 from typing import Any
 

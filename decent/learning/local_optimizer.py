@@ -10,8 +10,6 @@ Weight decay adds λx to g, or −lr·λ·x to Δ where it is decoupled (AdamW).
 reads the constants from an optimizer of torch, so a task describes its optimizer only once.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field, fields

@@ -5,8 +5,6 @@ closed form has a method `objective(workers)`; for any other, `BatchedTask` make
 its model and loss. d is the length of the flat parameter vector, in the order of `Layout`.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -229,7 +227,7 @@ class BatchedTask(Objective):
                 _call_without_side_effects(
                     self._together, *inputs
                 )  # it may fail after it has changed buffers
-            except (RuntimeError, NotImplementedError):
+            except RuntimeError, NotImplementedError:
                 self._gradient_function, self.one_by_one = self._gradients_in_loop, True
         return self._gradient_function(*inputs)
 
@@ -253,7 +251,7 @@ class BatchedTask(Objective):
                 self._traced[kind] = _call_without_side_effects(
                     make_fx(lambda *each: self._together(*each)), *inputs
                 )
-            except (RuntimeError, NotImplementedError):
+            except RuntimeError, NotImplementedError:
                 self._traced[kind] = self._together
         run: Callable[..., Gradients] = self._traced.get(kind, self._together)
         return run(*inputs)

@@ -1,7 +1,5 @@
 """Optimizers of torch.optim: made from a name and options, and found inside wrappers."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any

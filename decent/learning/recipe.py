@@ -10,8 +10,6 @@ step on, as in Adam (Kingma & Ba, arXiv 1412.6980, §3). So if a run is shorter 
 the average is the mean of its own weights and does not contain the initial ones.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal

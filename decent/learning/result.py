@@ -10,8 +10,6 @@ largest set of workers is the run's `merged.safetensors`. Any other result is sa
 a name made from its set (see `decent.merge.sets`), and never replaces one of more workers.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -350,7 +348,7 @@ def read_merged_workers(folder: Path) -> list[int] | None:
         return None
     try:
         among = json.loads(load_metadata(path).get(AMONG, "[]"))
-    except (ModelError, ValueError):
+    except ModelError, ValueError:
         return [] if path.exists() else None
     return (
         [worker for worker in among if isinstance(worker, int)] if isinstance(among, list) else []

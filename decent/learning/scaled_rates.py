@@ -4,8 +4,6 @@
 rates are restored when a step ends.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Sequence

@@ -16,8 +16,6 @@ permutations, one after the other. So all samples are seen equally often, none i
 data set smaller than a batch is repeated within it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from functools import lru_cache

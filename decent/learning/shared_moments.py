@@ -11,8 +11,6 @@ divides each finished step by √max(s, p). The optimizer's state stays as it is
 Between two tellings, the others' moments of a tensor are taken to grow and shrink like the own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

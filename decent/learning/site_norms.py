@@ -17,8 +17,6 @@ The correction is made in torch's function `batch_norm`, and finds a layer by it
 model has no trace of it, so it can be copied and pickled, and a subclass may add an activation.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

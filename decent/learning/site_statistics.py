@@ -5,8 +5,6 @@ waits. The values travel in memos (see `worker.memos`): if one is lost, the send
 stay until its next ones have arrived in full.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 import zlib

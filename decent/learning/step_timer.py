@@ -4,8 +4,6 @@ A step of a millisecond is shorter than a process's turn on a core. Workers woul
 steps apart, and the last one to end would pull the model to its own data.
 """
 
-from __future__ import annotations
-
 import time
 
 from decent.learning.task import Task

@@ -11,8 +11,6 @@ nor the caller. The CUDA, NumPy and Python generators are shared. A `Recipe` add
 schedule, clipping and more to the optimizer's update.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import time

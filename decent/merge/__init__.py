@@ -10,11 +10,9 @@ Other operators need all models at once (`joint`); simulations and `decent merge
 is an operator, or a class or function that returns one.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
-from typing import Any, ClassVar, Protocol, TypeVar, runtime_checkable
+from typing import Any, ClassVar, Protocol, runtime_checkable
 
 import numpy as np
 
@@ -25,8 +23,6 @@ from decent.merge.robust import Clipped, GeometricMedian, Krum, Median, Trimmed
 from decent.merge.spherical import Slerp
 from decent.merge.tasks import Dare, TaskArithmetic, Ties
 from decent.schedule import Never, Schedule
-
-Array = TypeVar("Array")
 
 
 @runtime_checkable
@@ -110,7 +106,7 @@ def are_workers_independent(merge: object, schedule: Schedule) -> bool:
     return isinstance(merge, Apart)
 
 
-def average(arrays: Iterable[Array], weights: Sequence[float]) -> Array:
+def average[Array](arrays: Iterable[Array], weights: Sequence[float]) -> Array:
     """Return the weighted mean of `arrays`, x̄ = Σ_i w_i·x_i / Σ_i w_i.
 
     It is computed in double precision and rounded once. The arrays are numpy's or torch's, and are

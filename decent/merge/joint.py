@@ -7,8 +7,6 @@ whole models. For these, `Relations` are summed over all tensors first: n × n n
 of model.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import Any, ClassVar
 

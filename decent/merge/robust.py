@@ -5,8 +5,6 @@ the others have learnt. `nearest` reduces this loss: it first replaces each mode
 n − f models that are nearest to it (Allouah et al., "Fixing by Mixing", AISTATS 2023).
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from dataclasses import dataclass
 from typing import ClassVar

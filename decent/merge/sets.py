@@ -6,8 +6,6 @@ id. Its file is `merged.safetensors`. The other files have their set in the name
 overwrites another.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Merge models by spherical interpolation (SLERP), which does not shrink their norm."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -4,8 +4,6 @@ They are made for models that were fine-tuned from one base, each for another ta
 began with different weights, there is no x_0, and these operators cannot be used.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -6,8 +6,6 @@ another rank r or α: a key is a regular expression for the end of a module's na
 that matches counts.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter
@@ -16,7 +14,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import pairwise
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 
@@ -61,7 +59,6 @@ MUST_AGREE = (
 TARGETS = "target_modules", "exclude_modules", "layers_to_transform", "layers_pattern"
 """settings that say which modules have an adapter"""
 
-Value = TypeVar("Value")
 Rank = Annotated[int, msgspec.Meta(ge=1)]
 Alpha = Annotated[float, msgspec.Meta(gt=0)]
 
@@ -123,7 +120,9 @@ class AdapterConfig:
         return replace(self, settings=self.settings | changes)
 
 
-def _pattern_value(pattern: Mapping[str, Value] | None, module: str, otherwise: Value) -> Value:
+def _pattern_value[Value](
+    pattern: Mapping[str, Value] | None, module: str, otherwise: Value
+) -> Value:
     """Look up a module in peft's `rank_pattern` or `alpha_pattern`, with a default."""
     for key, value in (pattern or {}).items():
         if re.match(rf"(.*\.)?({key})$", module):

@@ -9,8 +9,6 @@ Other files are merged only if they have the same scale, by their metadata or by
 The result has to keep that scale, so only metadata let its rank grow.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -12,8 +12,6 @@ next, also through a flattening. If a norm works on groups of channels, permutin
 changes what the network computes.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -18,8 +18,6 @@ of Language Models" (ICLR 2023), equations 2 and 3.
 al., "Model Soups" (ICML 2022), Recipe 1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial

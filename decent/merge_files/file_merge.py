@@ -12,8 +12,6 @@ The result is written as it is computed. So memory holds a few copies of the lar
 copy for each model if the operator needs all of them at once; and all merged low-rank layers.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

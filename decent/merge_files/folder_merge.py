@@ -4,8 +4,6 @@ A model of sentence-transformers, or a pipeline of diffusers, has further module
 which a file lists. Each is merged like a model of its own.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable, Iterator, Sequence

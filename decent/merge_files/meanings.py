@@ -4,8 +4,6 @@ The rows of a classifier belong to the labels in `config.json`, and those of emb
 tokens of the tokenizer. If only their order differs, the rows get the order of the first model.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -167,6 +165,6 @@ def _read_json_object(path: Path | None) -> dict[str, Any]:
     """Read a JSON object from a file; {} if it is missing or invalid."""
     try:
         content = None if path is None else json.loads(path.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return content if isinstance(content, dict) else {}

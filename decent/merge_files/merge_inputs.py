@@ -4,8 +4,6 @@ A model may be one file, or several shards listed in an index. Its tensors may h
 plain model or those that a wrapper gives them.
 """
 
-from __future__ import annotations
-
 import copy
 import shutil
 from collections import defaultdict

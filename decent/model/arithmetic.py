@@ -4,8 +4,6 @@ Matrix libraries choose the order of additions for each processor. So the same c
 different last bits on another kind of processor, or with another version of a library.
 """
 
-from __future__ import annotations
-
 from importlib import metadata
 
 import torch

@@ -15,8 +15,6 @@ Tensors that are equal at all workers stay unchanged, to the bit, and are not se
 first compare a digest of each tensor. Buffers that are not saved (`persistent=False`) stay local.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Collection, Iterable, Sequence

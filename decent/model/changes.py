@@ -5,8 +5,6 @@ keeps a few numbers for each tensor. Taking one does not wait for a GPU, but rea
 those numbers does.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from statistics import median_low

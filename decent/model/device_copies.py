@@ -1,7 +1,5 @@
 """Copies between a GPU and the host, in parallel to what the GPU computes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
@@ -59,7 +57,7 @@ def free_bytes(device: torch.device) -> int:
     """Return the memory of an accelerator that no process has reserved; 0 if that is unknown."""
     try:
         return int(torch.get_device_module(device).mem_get_info(device)[0])
-    except (AttributeError, RuntimeError):
+    except AttributeError, RuntimeError:
         return 0
 
 

@@ -1,7 +1,5 @@
 """The devices that torch can use on this machine, whatever their kind, and its CPU threads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache
@@ -61,7 +59,7 @@ def most_precise_dtype(device: torch.device) -> torch.dtype:
     """Return the most precise float dtype of `device`: float64, or float32 (as on mps)."""
     try:
         torch.zeros(1, dtype=torch.float64, device=device).add_(1)
-    except (TypeError, RuntimeError):
+    except TypeError, RuntimeError:
         return torch.float32
     return torch.float64
 

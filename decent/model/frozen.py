@@ -4,8 +4,6 @@ They may be far larger than the rest of a model. So the merge does not send them
 in each worker's model and checkpoints.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import torch

@@ -1,7 +1,5 @@
 """Import torch for a command that needs it."""
 
-from __future__ import annotations
-
 from decent.system.signals import ctrl_c_deferred
 
 

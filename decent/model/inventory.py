@@ -3,8 +3,6 @@
 Buffers are not recorded: a module may replace them at any step, so they are read when needed.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -5,8 +5,6 @@ changes. A copy is known by its values, which are near the parameters. A running
 alone: it follows the model anyway, and would add up the noise that the changes cancel.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -9,8 +9,6 @@ which is not the product of the mean factors. The rank of M is up to the sum of 
 approximation of a smaller rank follows from its singular values.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Collection, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Inspect the memory of tensors: whether it is shared, or held by this process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from types import SimpleNamespace
 from typing import Any

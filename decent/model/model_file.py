@@ -6,8 +6,6 @@ tensors are stored once, and the metadata lists their other names. Names are tho
 model, without the prefixes that torch.compile and other wrappers add.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -7,8 +7,6 @@ model and a plain one count as the same model. `module` is left out only where a
 it, because a model may have a submodule of its own with that name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 

@@ -24,8 +24,6 @@ Both of torch's implementations are recognised by their names: `parametrizations
 norm is the first one) and the older hook.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator

@@ -4,8 +4,6 @@ The base of such a model is frozen. If it was loaded by a name or path, it can b
 the run does not store it a second time.
 """
 
-from __future__ import annotations
-
 import copy
 import errno
 import tempfile

@@ -4,8 +4,6 @@
 are looked for among the objects of this process. In doubt, none is saved.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import shutil

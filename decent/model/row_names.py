@@ -1,7 +1,5 @@
 """Find the names that models, data sets and tokenizers give to the rows of a model."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

@@ -13,8 +13,6 @@ Together with the result, each worker sends three to four times as much as for t
 Adapters that are not one product, such as those of experts, keep the means of their parameters.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 

@@ -12,8 +12,6 @@ or float64 if a parameter is float64. `bind_to_vector` accepts only parameters o
 dtype; the model synchronisation of the runtime also accepts parameters of lower precision.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterable, Iterator, Sequence

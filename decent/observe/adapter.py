@@ -1,7 +1,5 @@
 """What a run on a pretrained model shows at its end: answers, and code that loads the result."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 
@@ -26,7 +24,7 @@ def code_to_load(folder: Path) -> str:
         return f"from {library} import {kind}\n\nmodel = {kind}.from_pretrained({path!r})"
     try:
         config = read_json(folder / ADAPTER_CONFIG)
-    except (OSError, DamagedFile):
+    except OSError, DamagedFile:
         return ""
     base = config.get("base_model_name_or_path")
     if not base or config.get("task_type") != "CAUSAL_LM":
@@ -43,7 +41,7 @@ def render_answers(folder: Path) -> Table | None:
     """Return the answers of a language model before and after its training, if a run has them."""
     try:
         answers = read_json(folder / ANSWERS)["answers"]
-    except (OSError, DamagedFile):
+    except OSError, DamagedFile:
         return None
     table = Table("held-out question", "base", "result", box=box.SIMPLE_HEAD, leading=1)
     for each in answers:

@@ -4,8 +4,6 @@ Every worker knows the verdicts on all means in which it took part (see `worker.
 So the summary of each machine names the workers of other machines too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from decent.files.records import WorkerResult

@@ -1,7 +1,5 @@
 """The terminal: consoles that print text as it is, and a guard against errors of a display."""
 
-from __future__ import annotations
-
 import textwrap
 from contextlib import suppress
 from types import TracebackType

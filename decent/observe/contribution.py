@@ -6,8 +6,6 @@ all steps so far. If its model counts in a merge with others, they get everythin
 contribution is 1. If it exchanged with no worker and was merged with none, it is 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from statistics import median
 from typing import Any

@@ -9,8 +9,6 @@ measure is one of all workers. The prefix `merged_` marks measures of the merged
 those of a worker's own model; measures without a prefix are of a training step.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Iterable, Iterator, Sequence

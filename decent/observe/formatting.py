@@ -1,7 +1,5 @@
 """Helpers for tables and words in the terminal."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from itertools import chain, repeat

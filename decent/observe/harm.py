@@ -5,8 +5,6 @@ machine with other classes. What tells the two apart is the machine's own traini
 data it falls. experiments/niid-bench/accusations.py counts how often this rule is right.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from statistics import fmean, median

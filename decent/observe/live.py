@@ -12,8 +12,6 @@ missing, and so may workers that have not reported yet. An ideal simulation has 
 workers: time and end (in expected steps), events, events_per_s, loss and measures.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import sys

@@ -1,7 +1,5 @@
 """Show the machines of a run: a table, their combined throughput, and who joins or leaves."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Sequence
 from typing import cast

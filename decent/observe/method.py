@@ -1,7 +1,5 @@
 """Describe how the workers of a run average their models."""
 
-from __future__ import annotations
-
 from decent.config import Config
 from decent.config.averaging import DEFAULTS, METHODS
 from decent.files.records import MethodNames, Summary

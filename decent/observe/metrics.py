@@ -1,7 +1,5 @@
 """Serve the state of a run's workers over HTTP: to Prometheus as text, to `decent top` as JSON."""
 
-from __future__ import annotations
-
 import json
 import re
 import threading
@@ -150,7 +148,7 @@ def fetch_statuses(address: str) -> list[WorkerStatus] | None:
     try:
         with direct.open(f"http://{address}{STATUSES}", timeout=TIMEOUT_S) as answer:
             statuses = json.load(answer)
-    except (OSError, HTTPException, ValueError):
+    except OSError, HTTPException, ValueError:
         return None
     return statuses if isinstance(statuses, list) else None
 

@@ -6,8 +6,6 @@ the last reply, and all other events are instants. Times are microseconds of the
 The format: "Trace Event Format" (Google, 2016).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

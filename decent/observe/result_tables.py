@@ -5,8 +5,6 @@ The table of workers fits the terminal: first the space between its columns shri
 columns in `OPTIONAL` are left out, in their order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import product

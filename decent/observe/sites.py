@@ -4,8 +4,6 @@ A site is a worker with its own data. Its metrics are known at the start, after 
 after the merge.
 """
 
-from __future__ import annotations
-
 from math import isclose
 from statistics import fmean
 from typing import NamedTuple

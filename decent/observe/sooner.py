@@ -1,7 +1,5 @@
 """Describe the speed-up over training alone, and what limits it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

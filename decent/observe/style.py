@@ -9,8 +9,6 @@ neighbours also differ in lightness. matplotlib takes a second to import, so it 
 when something is drawn.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -18,8 +18,6 @@ is a fault, of one worker or (with `worker` None) of the run. `find_faults` look
 outcome, so the rules are the same for real runs and simulations.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

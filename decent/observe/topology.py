@@ -5,8 +5,6 @@ Rates are exchanges per unit of time, χ₁ and χ₂ units of time, round trips
 bandwidths megabits per second. The unit of time is one local step.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ that they describe.
 Traces may take gigabytes. `read_events` can read only the end of one.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

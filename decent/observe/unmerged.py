@@ -4,8 +4,6 @@ A worker whose script ends without `gossip.merge()` leaves its own model in the 
 launcher's outcome names these workers in `saved`, and the run folder in `folder`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

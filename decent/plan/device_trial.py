@@ -7,8 +7,6 @@ means, each on its own batches. Their result is compared with two things:
     a probe      that worker i moves by (2i + 1) times a pattern, so its mean is known
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

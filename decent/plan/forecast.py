@@ -5,8 +5,6 @@ An exchange is possible if its edge is free when it is due (see `topology.capaci
 all workers begins when it is due, or as soon as the one before it is done.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 import time

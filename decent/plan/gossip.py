@@ -1,7 +1,5 @@
 """Estimate how often gossip in one bit exchanges: as links, processors and the steps allow."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

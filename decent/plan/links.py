@@ -8,8 +8,6 @@ Then all pairs exchange at once. This shows how much the relay carries, if some 
 models of an exchange go through it. This file is also the script of the workers.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Check whether this machine is ready for a run: its software, hardware, limits and network."""
 
-from __future__ import annotations
-
 import platform
 import shutil
 import subprocess

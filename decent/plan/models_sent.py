@@ -1,7 +1,5 @@
 """Render how many models a schedule sends, for the terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from rich.console import Group, RenderableType

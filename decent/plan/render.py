@@ -1,7 +1,5 @@
 """Render the estimate of what a run needs, for the terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

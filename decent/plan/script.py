@@ -1,7 +1,5 @@
 """Run a script with one worker for some seconds, to measure its steps and the size of its model."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Lets a script take part in a run although it has no `Gossip` (see `user_scripts`)."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

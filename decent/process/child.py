@@ -5,8 +5,6 @@ was started. `main` is a process that `decent launch` has started: its output go
 its status to the supervisor over a pipe.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """The process in which a communicator runs, from start to end. `communicator_process` starts it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from multiprocessing.connection import Connection
 

@@ -5,8 +5,6 @@ their held-out data. Both this and the sums of losses are means over all workers
 for what one worker contributes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

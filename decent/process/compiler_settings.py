@@ -4,8 +4,6 @@ torch reads them when its compiler is imported. The fork server has done that be
 first line, so the settings are read again when the script sets one of their variables.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from importlib.util import module_from_spec, spec_from_file_location

@@ -8,8 +8,6 @@ All workers have to take the same means in the same order. They decide only by t
 earlier means, and a worker that lacks a copy takes part with a negligible weight.
 """
 
-from __future__ import annotations
-
 import io
 import math
 import tempfile

@@ -4,8 +4,6 @@ Unless the worker trains itself, each such process gets a `World` of its own, an
 supervisor. The one that creates a Gossip notes that in shared memory, so that it gets the signals.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

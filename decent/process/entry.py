@@ -4,8 +4,6 @@ The launcher names this function to the fork server. It imports the worker's cod
 worker, where the fork server has loaded torch already; the launcher itself needs no torch.
 """
 
-from __future__ import annotations
-
 import os
 from multiprocessing.connection import Connection
 

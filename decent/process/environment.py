@@ -11,8 +11,6 @@ A script without a Gossip has to do what it does alone. So it sees only its own 
 It gets the variables only if it needs them, and not if it looks whether torchrun has started it.
 """
 
-from __future__ import annotations
-
 import builtins
 import os
 import re

@@ -4,8 +4,6 @@ The exception is observed in the script's process. The end of its log would ofte
 else: a hint, a progress bar, or a message that a library prints at exit.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

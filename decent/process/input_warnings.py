@@ -1,7 +1,5 @@
 """Collect warnings about the user's input, which would otherwise be read only in a worker's log."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager

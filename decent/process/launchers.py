@@ -4,8 +4,6 @@ A command such as `trl sft` does not train. It starts a script, with Python, tor
 launch`, and waits for it. decent takes the place of these launchers, so the script runs here.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

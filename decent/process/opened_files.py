@@ -1,7 +1,5 @@
 """Record which files a script reads, so that they can be sent to machines that join the run."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

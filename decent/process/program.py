@@ -7,8 +7,6 @@ goes to `sys.excepthook`, and at the end threads are awaited, the functions of `
 open files are flushed.
 """
 
-from __future__ import annotations
-
 import atexit
 import builtins
 import multiprocessing

@@ -5,8 +5,6 @@ all are ended, and peers see one worker fail. If the machine has enough GPUs, ea
 own.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

@@ -1,7 +1,5 @@
 """How the process of a worker talks to its supervisor."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from multiprocessing.connection import Connection
@@ -33,7 +31,7 @@ def with_supervisor_pipe(here: World, pipe: Connection) -> World:
     def wait_for_start() -> None:
         try:
             pipe.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise RuntimeFault(SUPERVISOR_ENDED) from None
 
     return replace(here, report=report, wait_for_start=wait_for_start)

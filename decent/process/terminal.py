@@ -1,7 +1,5 @@
 """Let a script take its log for the terminal that shows it, so that it draws its bars as alone."""
 
-from __future__ import annotations
-
 import os
 import sys
 

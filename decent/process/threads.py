@@ -8,8 +8,6 @@ The libraries were loaded with one thread before the worker began (see `system.f
 this module does what they would have done with the variables.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 

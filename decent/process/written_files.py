@@ -1,7 +1,5 @@
 """Record which files a script writes, so that the summary can say where its results are."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import os
@@ -89,5 +87,5 @@ def _watch_function(note: Note, owner: Any, name: str, parameters: list[str]) ->
 def _changed_at(path: Any) -> int | None:
     try:
         return os.stat(path).st_mtime_ns
-    except (OSError, TypeError, ValueError):
+    except OSError, TypeError, ValueError:
         return None

@@ -5,8 +5,6 @@ environment variables of torchrun, or from a process group of torch.distributed.
 script is a run of one worker.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """Schedules: when each worker communicates, and with whom. This package imports no torch."""
 
-from __future__ import annotations
-
 from decent.schedule.base import (
     EVERYONE,
     SCHEDULES,

@@ -11,8 +11,6 @@ Write a schedule as a class with `contacts(view)`, or as a generator function of
 dataclass fields. `Poisson`, `Periodic` and `OnePeer` use nothing else.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from array import array
@@ -451,7 +449,7 @@ class Agenda:
                 "before the training",
                 remedy='pass numbers by gossip.step(name=value), and read view.values.get("name")',
             ) from error
-        except (ArithmeticError, LookupError, ValueError):
+        except ArithmeticError, LookupError, ValueError:
             if self._view.workers > 1:
                 raise
             contact = math.inf, None  # a schedule need not expect a worker without peers
@@ -467,7 +465,7 @@ class Agenda:
         try:
             when, peer = contact
             time = float(when)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise self._invalid_yield_error(
                 f"{contact!r}", "yield pairs (time, peer or None)"
             ) from None

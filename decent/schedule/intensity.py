@@ -13,8 +13,6 @@ the rates, and uses the same clock. "A Single Merging Suffices" (Zhu et al., 202
 communication is worth more; QSR (Gu et al., ICLR 2024) has most of it early.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass

@@ -1,8 +1,6 @@
 """The schedules: by the rates of the edges (at random, at regular intervals, or in turn), never,
 and means over all workers."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterator, Mapping

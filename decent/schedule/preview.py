@@ -1,7 +1,5 @@
 """Predicts how much traffic a schedule causes during a run."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

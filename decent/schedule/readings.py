@@ -3,8 +3,6 @@
 A generator cannot be stored. It is run again from its start, with the answers that it got before.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """Let the machines of a simulated cluster join and get lost, as a trace says."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

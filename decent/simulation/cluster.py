@@ -4,8 +4,6 @@ An event is a local step, the arrival of a packet, the wake-up of a worker, or a
 depends on the wall clock, and equal seeds give equal runs to the bit.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

@@ -1,7 +1,5 @@
 """A simulated run over a modelled network: the workers of a real run, in one process."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

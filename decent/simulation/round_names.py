@@ -4,8 +4,6 @@ Such a method replaces the schedule and the dynamics of its configuration, and m
 topology either. This module is outside of `rounds`, which needs torch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

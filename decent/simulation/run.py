@@ -1,7 +1,5 @@
 """Simulate a configuration in virtual time, with the folder and the outcome of a real run."""
 
-from __future__ import annotations
-
 import gc
 import math
 import time

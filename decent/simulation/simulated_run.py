@@ -4,8 +4,6 @@ The run folder gets `merged.safetensors` and `curve.jsonl`, whose keys docs/file
 last point of the curve is the state before the merge.
 """
 
-from __future__ import annotations
-
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 These are ideal simulations and round-based methods.
 """
 
-from __future__ import annotations
-
 import time
 from abc import abstractmethod
 from contextlib import AbstractContextManager, nullcontext

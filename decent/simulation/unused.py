@@ -5,8 +5,6 @@ has really used is known only from the outcome. Combinations that are refused do
 module needs no torch. tests/simulation/test_unused.py tries every key with every method.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from fnmatch import fnmatchcase
 from typing import Any

@@ -1,7 +1,5 @@
 """A sweep as one call, `decent.run_sweep`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path

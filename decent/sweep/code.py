@@ -1,7 +1,5 @@
 """Tells whether the code of a finished run is still the same."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sys

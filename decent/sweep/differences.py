@@ -1,7 +1,5 @@
 """Says in which settings the lines of a sweep differ, and which lines do not differ at all."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import combinations, groupby
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Read the file of a sweep, and check the configuration of each run that it may need."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import chdir
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The processes of a sweep. Each has one thread and makes many runs, so data are loaded once."""
 
-from __future__ import annotations
-
 import os
 import threading
 import traceback

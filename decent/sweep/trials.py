@@ -1,7 +1,5 @@
 """One run of a sweep: its configuration, what identifies it, and how it is carried out."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

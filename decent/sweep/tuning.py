@@ -1,7 +1,5 @@
 """Carry out a sweep: try each grid on the tuning seed, then run its best point on the others."""
 
-from __future__ import annotations
-
 import math
 import re
 import warnings

@@ -4,8 +4,6 @@ Linux has *fast paths*: forks, descriptors that are passed on, the memory of oth
 `splice`. The other systems take the portable ones, and so does Linux with DECENT_PORTABLE=1.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -3,8 +3,6 @@
 Once a process has asked torch about them, it can no longer choose which of them it sees.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Messages between two processes of this machine, over a socket."""
 
-from __future__ import annotations
-
 import select
 import socket
 import sys

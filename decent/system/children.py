@@ -1,7 +1,5 @@
 """Start, watch and end the processes of workers."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Copies of a process, made with `os.fork`."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

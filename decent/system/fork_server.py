@@ -4,8 +4,6 @@ If the server dies, they live on. So the operating system tells whether a worker
 server is only asked for its exit code.
 """
 
-from __future__ import annotations
-
 import atexit
 import multiprocessing
 import os

@@ -4,8 +4,6 @@ On the fast path it gets their descriptors. It is a new interpreter, unless `for
 a fork starts much faster. Otherwise it is spawned, and opens both by their names.
 """
 
-from __future__ import annotations
-
 import os
 import pkgutil
 import socket

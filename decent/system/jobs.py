@@ -1,7 +1,5 @@
 """The variables with which torchrun, Kubeflow, MPI, LSF and Slurm tell a process its rank."""
 
-from __future__ import annotations
-
 import os
 import re
 

@@ -1,7 +1,5 @@
 """Locks between processes. The kernel releases them when their process ends, however it ends."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sys
@@ -69,7 +67,7 @@ else:
         """Try to lock one byte of a file without blocking; return whether it succeeded."""
         try:
             fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, byte)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return False
         return True
 

@@ -5,8 +5,6 @@ temporary file that one other process opens. On Windows that file stays empty: i
 locks, and names a part of the paging file.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import mmap
@@ -46,7 +44,7 @@ def create_shared_memory(size: int) -> int:
 def _create_memfd() -> int:
     if hasattr(os, "memfd_create"):
         return os.memfd_create("decent")
-    # The Python of conda lacks that function, although the system has it.
+    # The Pythons of conda and uv lack that function, although the system has it.
     descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"decent", CLOSE_ON_EXEC)
     if descriptor < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

@@ -1,7 +1,5 @@
 """The processor, the memory and the open files of this machine and its processes."""
 
-from __future__ import annotations
-
 import hashlib
 import mmap
 import os
@@ -33,7 +31,7 @@ def time_without_core_s() -> float:
     """Return for how long this thread has waited for a core; 0 if the system does not say."""
     try:
         return int(Path("/proc/thread-self/schedstat").read_text("ascii").split()[1]) / 1e9
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 0.0
 
 

@@ -1,7 +1,5 @@
 """Quotes commands for the user's shell, and replaces this process with another command."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """The signals that ask a process to stop, and what takes their place on Windows."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

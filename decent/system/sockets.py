@@ -1,7 +1,5 @@
 """Options of TCP sockets, sockets within one process, and the network interfaces."""
 
-from __future__ import annotations
-
 import platform
 import re
 import secrets
@@ -139,6 +137,6 @@ def is_hidden_in_wsl() -> bool:
         return False
     try:
         answer = subprocess.run(["wslinfo", "--networking-mode"], capture_output=True, timeout=5)
-    except (OSError, subprocess.TimeoutExpired):  # versions without it have no other mode
+    except OSError, subprocess.TimeoutExpired:  # versions without it have no other mode
         return "WSL2" in platform.release()
     return answer.stdout.strip() == b"nat"

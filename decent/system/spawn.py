@@ -5,8 +5,6 @@ the loopback interface. Each side shows one secret. The first connection is the 
 function. On the second, a byte from the parent acts as Ctrl-C; it closes when the child ends.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import os

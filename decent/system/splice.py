@@ -5,8 +5,6 @@ this process. Either holds little, and nothing is read while it is full. So a sl
 its sender down, as on a direct connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

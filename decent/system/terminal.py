@@ -1,7 +1,5 @@
 """Prints notices while a command runs, and reads what the user types without waiting for it."""
 
-from __future__ import annotations
-
 import os
 import select
 import sys

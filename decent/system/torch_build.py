@@ -4,8 +4,6 @@ Each check runs in a new process, because a wrong build may crash, and a right o
 every GPU that it has used.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Settings of a process that make computations on vectors fast."""
 
-from __future__ import annotations
-
 import ctypes
 import sys
 

@@ -1,7 +1,5 @@
 """Calls of Windows for which Python has no function. Only Windows imports this module."""
 
-from __future__ import annotations
-
 import ctypes
 import hashlib
 import os

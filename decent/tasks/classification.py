@@ -10,8 +10,6 @@ Menon and others, "Long-Tail Learning via Logit Adjustment" (ICLR 2021), eq. 10;
 and others, "Federated Learning with Label Distribution Skew via Logits Calibration" (ICML 2022).
 """
 
-from __future__ import annotations
-
 import gzip
 import math
 from abc import ABC, abstractmethod

@@ -11,8 +11,6 @@ vector x, and a worker's data are one sample, its whole design A_i [m, d] and ta
 batch of any size gives the exact ∇f_i, and plain SGD takes the steps of the theory.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from functools import cached_property

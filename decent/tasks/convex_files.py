@@ -3,8 +3,6 @@
 Where it is not clear which row is the header, or which column the target, the table is refused.
 """
 
-from __future__ import annotations
-
 import io
 import re
 from collections import Counter

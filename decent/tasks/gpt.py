@@ -7,8 +7,6 @@ positions are encoded by rotation (RoPE: Su et al., arXiv 2104.09864), and the e
 also the output layer (Press & Wolf, arXiv 1608.05859).
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import gelu, linear, scaled_dot_product_attention

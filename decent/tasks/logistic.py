@@ -13,8 +13,6 @@ sklearn.datasets.make_classification: labels ±1 are equally likely, a_ij = b_ij
 l2 = 1 is that of the published DADAO code (Nabli & Oyallon, ICML 2023).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -114,7 +112,7 @@ class Logistic(ConvexTask):
         corner = stream(self.seed, "logistic", "corner").choice([-1.0, 1.0], self.features)
         rng = stream(self.seed, "logistic", worker)
         centre = corner + self.spread * rng.standard_normal(self.features)
-        labels = rng.choice([-1.0, 1.0], self.samples)
+        labels = rng.choice(np.array([-1.0, 1.0]), self.samples)
         noise = rng.standard_normal((self.samples, self.features))
         return labels[:, None] * centre + noise, labels
 

@@ -13,8 +13,6 @@ sklearn.datasets.make_regression: a_ij ~ N(0, I), one w ~ U(0, 100)ᵈ for all w
 so each worker has another optimum of its own, c_i ≈ s_i w.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar, Literal

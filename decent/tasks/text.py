@@ -7,8 +7,6 @@ worker cuts its text into consecutive windows and reads them in random order. In
 is read once, also if the run is interrupted and resumed. Every `HELD`-th document is for the test.
 """
 
-from __future__ import annotations
-
 import codecs
 import hashlib
 import math

@@ -17,8 +17,6 @@ depends on these times, so both are found by iteration, as in Schweitzer's appro
 networks.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple

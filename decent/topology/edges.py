@@ -4,8 +4,6 @@ The functions work on whole arrays, since a complete graph of 2,000 workers has 
 pair is (i, j), two workers counted from 0; `Pairs` has the shape [edges, 2].
 """
 
-from __future__ import annotations
-
 import reprlib
 from collections.abc import Iterable
 from itertools import chain

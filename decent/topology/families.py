@@ -11,8 +11,6 @@ To add a family, write its function here and add it to `FAMILIES`. If it can hav
 edges per worker, it calls `_require_few_edges` before it creates any.
 """
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import math

@@ -9,8 +9,6 @@ the edges whose rate is not 0, and all numbers are finite.
 `spectrum` has the equations and sources of χ₁ and χ₂.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace

@@ -6,8 +6,6 @@ two edges, and a join cuts two and adds four. With all its first workers and no 
 that of its family.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Set
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Complete the links of a topology, and read links from text such as ``latency=120ms``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any
@@ -71,7 +69,7 @@ def update_link(link: Link, settings: Iterable[str]) -> Link:
         try:
             change: dict[str, Any] = {field: read(value)}
             link = replace(link, **change)
-        except (ValueError, TopologyError):
+        except ValueError, TopologyError:
             message = f"{setting!r} is not a valid property of a link"
             raise ConfigError(message, remedy=f"write a value such as {key}={example}") from None
     return link

@@ -25,8 +25,6 @@ Source: Nabli and Oyallon, "DADAO: Decoupled Accelerated Decentralized Asynchron
 JMLR 26(207), 2025, section 4 and Prop. 7 (which has u ≥ 1; that is wrong for dense graphs).
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable, Iterator

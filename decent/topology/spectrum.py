@@ -27,8 +27,6 @@ Sources: Nabli and Oyallon, "DADAO: Decoupled Accelerated Decentralized Asynchro
 ICML 2023; Saad, "Iterative Methods for Sparse Linear Systems", 2003, algorithm 12.1 (Chebyshev).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Describes the topology for the summary of a run."""
 
-from __future__ import annotations
-
 from decent.files.records import TopologySummary
 from decent.topology.graph import Topology
 

@@ -17,8 +17,6 @@ consensus", IPSN 2005 (weights); Ying, Yuan, Chen, Hu, Pan and Yin, "Exponential
 Efficient for Decentralized Deep Training", NeurIPS 2021.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import numpy as np

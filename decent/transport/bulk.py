@@ -8,8 +8,6 @@ The receiver answers each record with an empty one. If these answers come later 
 link has a queue, and the sender keeps fewer bytes in flight, as LEDBAT does (RFC 6817).
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 import select

@@ -5,8 +5,6 @@ its other users can reach a loopback port. The public keys are those in the topo
 none, each worker makes a new pair when it starts, and publishes only the public key.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import cache

@@ -10,8 +10,6 @@ end only closes the connection, we may have the wrong key for it; but it may als
 worker that has not started yet. So this is reported only after it has happened `TIMES` times.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator

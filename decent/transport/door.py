@@ -13,8 +13,6 @@ The keys are new X25519 keys. The person compares the numbers. A machine in betw
 equal, because the newcomer has chosen its key before it sees the other one.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import socket
@@ -169,5 +167,5 @@ def request_to_join(host: str, port: int, name: str, show: Callable[[str], None]
             connection.sendall(f"{keys.public} {sealed}\n".encode())
             show(number)
             return cipher.decrypt(_receive_line(connection, PATIENCE_S + QUICK_S)).decode()
-        except (ValueError, InvalidToken):
+        except ValueError, InvalidToken:
             raise ConnectionError("received an invalid reply to the request to join") from None

@@ -7,8 +7,6 @@ other. A copy is encrypted with an X25519 secret of the two machines, so no thir
 it. Newcomers get the key with a new invitation.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Runs asyncio code in a thread, next to code that blocks."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Coroutine

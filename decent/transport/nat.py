@@ -5,8 +5,6 @@ another inner one. No table on the machine says so. It connects to the address, 
 connection arrives at itself.
 """
 
-from __future__ import annotations
-
 import secrets
 import select
 import socket

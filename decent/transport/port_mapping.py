@@ -4,8 +4,6 @@ The lease is short and is renewed. So the port closes by itself if this process 
 again after the router has restarted. Some routers grant no lease: their port stays open then.
 """
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 

@@ -8,8 +8,6 @@ between is decided elsewhere. Nothing blocks; a message that cannot be sent is d
 only without CURVE, which is made to detect a proxy.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple

@@ -26,8 +26,6 @@ Strangers learn nothing: a wrong proof closes the connection. They cannot use up
 either: each address may have only a few without a proof, and they have to be quick.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac
@@ -82,7 +80,7 @@ def has_other_token(host: str, port: int, token: str) -> bool:
             _request_peer(connection, token, name)
             connection.settimeout(REFUSAL_S)
             return not connection.recv(1)
-    except (OSError, UnicodeError):  # a relay with this token is silent until the time is over
+    except OSError, UnicodeError:  # a relay with this token is silent until the time is over
         return False
 
 

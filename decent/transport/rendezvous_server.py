@@ -14,8 +14,6 @@ So requests and responses only ever get further fields, at their end and with a 
 A relay serves at the same port (see `relay`), so one open port connects all workers of a run.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import hmac
@@ -266,7 +264,7 @@ class RendezvousServer:
         """Return the response to a message; nothing if the message is invalid."""
         try:
             request = msgspec.msgpack.decode(message, type=RendezvousRequest)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return b""
         runs = self._runs_for(request)
         if runs is None:
@@ -322,7 +320,7 @@ class RendezvousClient:
             try:
                 self._socket.send(msgspec.msgpack.encode(request))
                 return msgspec.msgpack.decode(self._socket.recv(), type=Response)
-            except (zmq.Again, ValueError):  # no server, or one of another kind
+            except zmq.Again, ValueError:  # no server, or one of another kind
                 pass
             with suppress(OSError):
                 address = _zeromq_address(self._host, self._port)

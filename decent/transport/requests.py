@@ -5,8 +5,6 @@ are not queued for a server that is unreachable: `send` returns False. ZeroMQ's 
 lost connection that the network does not report.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The two protocols by which a home's router forwards a TCP port on request: UPnP and NAT-PMP."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct
@@ -216,5 +214,5 @@ def _upnp_errors() -> Iterator[None]:
         yield
     except UpnpActionError as error:
         raise ForwardingDeclined(f"UPnP error {error.error_code}") from None
-    except (UpnpError, OSError, ValueError):
+    except UpnpError, OSError, ValueError:
         raise NoAnswer from None

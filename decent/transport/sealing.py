@@ -22,7 +22,7 @@ def unseal(sealed: str, name: str, token: str) -> str | None:
 
     try:
         return _cipher(name, token).decrypt(sealed).decode()
-    except (InvalidToken, ValueError):
+    except InvalidToken, ValueError:
         return None
 
 
@@ -37,7 +37,7 @@ def unseal_short(sealed: bytes, name: str, token: str) -> bytes | None:
 
     try:
         return _short_cipher(name, token).decrypt(sealed, None)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         return None
 
 

@@ -12,8 +12,6 @@ need not send a copy of them. The memory is opened through its owner's file desc
 ZeroMQ.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 from collections.abc import Callable, Sequence

@@ -9,8 +9,6 @@ greetings pass, and models do not. A listening socket can limit the packets of a
 in both directions: every path has to carry those of IPv6's smallest size.
 """
 
-from __future__ import annotations
-
 import socket
 from ipaddress import ip_address
 

@@ -6,8 +6,6 @@ connections wait at the relay. When a peer wants one, it is connected with this 
 socket, and another one begins to wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

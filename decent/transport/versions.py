@@ -3,8 +3,6 @@
 docs/protocol.md, under "Versions", says when it changes.
 """
 
-from __future__ import annotations
-
 from time import perf_counter
 
 import msgspec
@@ -12,7 +10,7 @@ import msgspec
 from decent.files.text_files import make_printable
 from decent.version import VERSION
 
-PROTOCOL = 19_576870
+PROTOCOL = 19_641242
 """a number, and six digits that follow from the schemas of all that machines send.
 tests/transport/test_versions.py computes the digits. Raise the number if a meaning changes"""
 MOST_VERSIONS = 8

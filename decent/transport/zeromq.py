@@ -12,12 +12,10 @@ With CURVE we also know which worker's key was shown. Then the name begins with 
 connection replaces an older one of the same name, so nobody may guess it.
 """
 
-from __future__ import annotations
-
 import errno
 import secrets
 from collections.abc import Iterator
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import zmq
 
@@ -25,7 +23,6 @@ from decent.errors import ConfigError
 from decent.transport import tcp
 from decent.transport.curve import OVERHEAD, CurveEncryption, HandshakeMonitor, describe_cause
 
-Socket = TypeVar("Socket", bound=zmq.Socket[Any])
 HIGH_WATER = 256
 """messages that may wait on a connection in each direction: more than a window of chunks"""
 PORTS = 65_535
@@ -278,7 +275,9 @@ def check_port(address: str) -> str:
     return address
 
 
-def new_socket(context: zmq.Context[Socket], kind: int, frame_bytes: int) -> Socket:
+def new_socket[Socket: zmq.Socket[Any]](
+    context: zmq.Context[Socket], kind: int, frame_bytes: int
+) -> Socket:
     """Return a socket that limits frames to `frame_bytes`, has short queues, and reconnects with a
     backoff from 0.1 to 2 s."""
     socket = context.socket(kind)

@@ -1,7 +1,5 @@
 """Check that the workers of a script do the same job: its size, samples, rate and last step."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping

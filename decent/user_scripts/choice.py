@@ -1,7 +1,5 @@
 """Choose how the workers share the steps of a script, from what its first step has shown."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum

@@ -1,7 +1,5 @@
 """Divide the steps of one training: connect a `PartChooser` to the script and the peers."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import time

@@ -6,8 +6,6 @@ named by a digest of the model and the batch, so one of another model or of othe
 It is sent only to peers that have announced the same model and first batch.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections import defaultdict

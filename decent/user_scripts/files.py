@@ -10,13 +10,10 @@ A compiled library that is not listed here writes to the real path. For its sake
 makes a folder waits until the main process has made the real one.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import re
 import shutil
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
@@ -64,11 +61,8 @@ FUNCTIONS = {
     "cv2": "imwrite(filename):write imread(filename):read",
 }
 """module → its functions, as `name(parameters up to the path):method of OwnFiles`"""
-if sys.version_info[:2] == (3, 13):  # later, this `scandir` calls that of os, and returns triples
-    FUNCTIONS["glob"] = "_StringGlobber.scandir(path):scan _StringGlobber.lstat(path):read"
-elif WINDOWS:
+if WINDOWS:  # where these bypass the module os
     FUNCTIONS["glob"] = "_StringGlobber.lexists(path):read"
-if WINDOWS:  # where these bypass the module os since Python 3.12
     FUNCTIONS["ntpath"] = "exists(path):read lexists(path):read isfile(path):read isdir(s):read"
     FUNCTIONS["_winapi"] = "CopyFile2(existing_file_name):link"
 

@@ -1,7 +1,5 @@
 """The `Gossip` that decent creates for a script which has none."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Patch torch, to observe a script's optimizers, losses, loaders and models."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

@@ -3,8 +3,6 @@
 A script cannot repeat a step that has failed. So its worker starts again, with narrower limits.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sys
@@ -107,7 +105,7 @@ class Card:
     def _free_and_total(self) -> tuple[int, int]:
         try:
             free, total = self._api.mem_get_info(self._device)
-        except (AttributeError, RuntimeError):
+        except AttributeError, RuntimeError:
             return 0, 0
         return free, total
 

@@ -7,8 +7,6 @@ one began that trained, or if a framework says so. All other passes stay whole.
 While a worker catches up, its script gets copies of one batch, and only the sampler goes on.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

@@ -8,8 +8,6 @@ scaled. But it may also choose a GPU, a seed or its data by its rank. If it then
 the main process, or expects a message from rank 0, its worker starts again and gives it 0.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -13,8 +13,6 @@ Only the default method keeps a common model. With the others, a meeting compute
 So it does with the default if a slow link has left much unsent.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence

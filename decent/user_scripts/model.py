@@ -4,8 +4,6 @@ A script may freeze, wrap or take apart its model at any time. So `Gossip` gets 
 of the modules, with the script's own parameters and buffers.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any

@@ -9,8 +9,6 @@ A wait for peers ends the overlap, so its gain is a cost of that wait. The host'
 this gain, because the GPU already works while kernels are launched. So the gain is measured.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 

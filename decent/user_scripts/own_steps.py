@@ -1,7 +1,5 @@
 """Notice the steps of a script that changes its parameters without an optimizer of torch."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence

@@ -9,8 +9,6 @@ samples even if only one of them has evaluated, which draws a number. The common
 numbers as the sampler has used.
 """
 
-from __future__ import annotations
-
 import random
 import zlib
 from collections.abc import Callable, Collection, Iterator

@@ -12,8 +12,6 @@ So a worker that finds other weights than its last step has left
 Scripts that have left a pass at different steps begin the next one at the latest of these.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

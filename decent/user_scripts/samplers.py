@@ -1,7 +1,5 @@
 """Stand in for a loader's sampler, so that only this worker's part of a batch is loaded."""
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections import UserDict

@@ -3,8 +3,6 @@
 Nothing here depends on a framework. `decent.user_scripts.frameworks` adds what those know.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import os

@@ -17,8 +17,6 @@ The norm of a gradient is too large by the same f, with ν taken over all its va
 A step that overflows does not count, as for the optimizer. A fused one leaves its gradients scaled.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from weakref import WeakKeyDictionary

@@ -4,8 +4,6 @@ A worker cannot leave out steps of the script's loop. In a step of which it has 
 gets the smallest batch, and its optimizers do nothing. `catching_up` handles a long row of these.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import time

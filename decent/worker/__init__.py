@@ -1,7 +1,5 @@
 """One worker as a state machine: exchanges, momentum, liveness and merge. No I/O; numpy only."""
 
-from __future__ import annotations
-
 from decent.worker.checkpoint import CheckpointSpan, Tree, consistent_cut
 from decent.worker.codes.codecs import Codec
 from decent.worker.context import Limits, LocalPeers

@@ -7,8 +7,6 @@ to send waits too, and computes them when its turn comes. The change that a repl
 applied to the state at once.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable
 

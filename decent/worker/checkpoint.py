@@ -31,8 +31,6 @@ coefficients of 0 would send something other than the parameters with DADAO, and
 codec.)
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field

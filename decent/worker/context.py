@@ -1,7 +1,5 @@
 """What the parts of one worker share: identity, limits, outbox, counters, trace and instrument."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping

@@ -1,13 +1,9 @@
 """The processor time of continuous means, and the threads that a driver lends them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from decent.worker.slots import Array
-
-Sum = TypeVar("Sum", float, Array)
 
 
 class WorkCosts(NamedTuple):
@@ -43,9 +39,11 @@ class WorkCosts(NamedTuple):
 class RunLoop(Protocol):
     """Runs a loop of `kernels` over so many `groups`, and adds up what its parts return."""
 
-    def __call__(self, loop: Callable[..., Sum], groups: int, *arguments: Any) -> Sum: ...
+    def __call__[Sum: (float, Array)](
+        self, loop: Callable[..., Sum], groups: int, *arguments: Any
+    ) -> Sum: ...
 
 
-def run_here(loop: Callable[..., Sum], groups: int, *arguments: Any) -> Sum:
+def run_here[Sum: (float, Array)](loop: Callable[..., Sum], groups: int, *arguments: Any) -> Sum:
     """Run a loop of `kernels` in the calling thread."""
     return loop(0, groups, *arguments)

@@ -7,8 +7,6 @@ is like one that is still in the network. If too many packets wait, further ones
 their senders repeat them. The worker's own work is never dropped.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable
 from contextlib import AbstractContextManager, nullcontext

@@ -34,8 +34,6 @@ A chunk is a twentieth of the values on one machine, between 512 KiB and 4 MiB, 
 links, because everything else waits while a chunk is sent.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterator

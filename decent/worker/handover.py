@@ -1,7 +1,5 @@
 """Tell a worker which training steps its copy of the parameters contains."""
 
-from __future__ import annotations
-
 
 class ModelCopyLag:
     """Reports how stale the communicator's copy of the model is. This default has no lag.

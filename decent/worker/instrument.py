@@ -1,7 +1,5 @@
 """The events that a worker reports about its state, so that they can be measured."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol

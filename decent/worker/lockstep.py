@@ -9,8 +9,6 @@ short, it waits for their present tick and its exchanges, so that all begin the 
 Nobody goes on while a site is missing. If it stays away, the run fails.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

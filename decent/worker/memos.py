@@ -1,7 +1,5 @@
 """Memos: small named results that spare a peer some work. A lost one is not sent again."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -14,8 +14,6 @@ changes its intensity, the expected rate changes with it at once; achieved rates
 measured by the schedule's own clock.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Any

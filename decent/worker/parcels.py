@@ -7,8 +7,6 @@ back, which stops the sender's window, and the sender's next exchange then waits
 Unlike all other parts of a worker, this one needs every peer: it fails when one is dead.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Mapping, Sequence

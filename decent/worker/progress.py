@@ -12,8 +12,6 @@ place would make a run longer than its fastest machine alone. Epochs are the exc
 work is the data, however many workers read them.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The settings and tools that a worker gets at its start."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Literal

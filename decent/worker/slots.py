@@ -13,8 +13,6 @@ never beyond the end of the current step. Each chunk of the vector drifts on its
 when it is next used, or when a tenth of the momentum is due.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any

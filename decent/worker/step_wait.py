@@ -8,8 +8,6 @@ A worker *offers* to wait for each peer whose link is fast enough, by telling it
 which each step adds the share. If that runs out, the peers that came last get no offer for a while.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from collections.abc import Iterable

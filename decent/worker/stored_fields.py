@@ -1,7 +1,5 @@
 """The base of the parts of a worker whose fields are stored in its checkpoints."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, ClassVar
 

@@ -13,8 +13,6 @@ same class.
     checkpoint  return the complete state, between two steps; `restore` continues from it
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager

@@ -10,8 +10,6 @@ in speed. Both models come from the same run of real workers over modelled links
 task's measure with that name, or for convex tasks the `gap` to the optimum.
 """
 
-from __future__ import annotations
-
 from itertools import product
 from pathlib import Path
 from statistics import fmean, median, stdev

@@ -11,8 +11,6 @@ workers whose numbers differ by c. Per coordinate, E(1/n) Σ ‖x_i − x̄‖²
 the end it falls as e^(−ct), where −c is the right-most eigenvalue.
 """
 
-from __future__ import annotations
-
 from itertools import product
 from pathlib import Path
 from statistics import mean

@@ -1,7 +1,5 @@
 """Fine-tune one language model on the texts of four people, who exchange adapters or do not."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from statistics import fmean
 from tempfile import TemporaryDirectory

@@ -1,7 +1,5 @@
 """Simulate one run, and measure all of its models on everyone's held-out texts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from statistics import fmean
 from tempfile import TemporaryDirectory

@@ -1,7 +1,5 @@
 """Print the mean model's accuracy after three virtual seconds, from the CSV file of a sweep."""
 
-from __future__ import annotations
-
 import sys
 
 import numpy as np

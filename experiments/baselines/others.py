@@ -1,7 +1,5 @@
 """Two methods of the published tables that decent does not include, written as a user would."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import count

@@ -5,8 +5,6 @@ edges. A larger graph has the functions f_i of the smaller ones and more. μ and
 of the largest graph.
 """
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

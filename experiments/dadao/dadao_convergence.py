@@ -4,8 +4,6 @@ messages.
 Functions, graphs, error and costs are those of `convex`. Every method starts at 0.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -4,8 +4,6 @@ This needs the extra `rates` (cvxpy and clarabel). Graphs are families of decent
 cliques joined by three edges without common workers.
 """
 
-from __future__ import annotations
-
 import math
 from itertools import combinations
 from pathlib import Path

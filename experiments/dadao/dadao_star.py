@@ -1,7 +1,5 @@
 """Compare the slopes of DADAO and MSDA per gradient and per message, on stars of growing size."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

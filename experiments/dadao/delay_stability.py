@@ -13,8 +13,6 @@ Errors are means over seeds, relative to time 0. The growth is the change of the
 unit of time, from the time `settled` to the end. An edge carries one exchange at a time.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar

@@ -21,8 +21,6 @@ R has only one row and column for each kind of event, and its radius decreases w
 0.
 """
 
-from __future__ import annotations
-
 import math
 from itertools import product
 from pathlib import Path

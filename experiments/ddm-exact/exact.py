@@ -15,8 +15,6 @@ and a single point (Λ = 0) has E[x₀|x, j] = m. For tests, u also follows from
 x + (α'σ²/α − σ'σ) ∇log p_t(x). Shapes are x [N, D] and t [N], and everything is in float64.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from abc import ABC, abstractmethod

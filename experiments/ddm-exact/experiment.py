@@ -8,8 +8,6 @@ the largest absolute difference of two fields over the states; for a control it 
 of the difference.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

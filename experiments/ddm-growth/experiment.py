@@ -3,8 +3,6 @@
 All training is done by the commands of `decent experts`, whose processor time is measured.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

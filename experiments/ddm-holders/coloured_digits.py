@@ -6,8 +6,6 @@ digits. The images are the 8×8 digits of scikit-learn, in 64 principal componen
 share.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import NamedTuple
 

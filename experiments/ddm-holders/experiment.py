@@ -5,8 +5,6 @@ part, which gives their experts a shared base. A model that one machine trains o
 is the reference. All have the same training FLOPs.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from statistics import fmean
 from typing import Any

@@ -1,7 +1,5 @@
 """Simulate one training of ten people, and measure what their models draw."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from pathlib import Path
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Train the common model as the hosts do, with the real worker in virtual time."""
 
-from __future__ import annotations
-
 import virtual_workers
 
 from decent import config

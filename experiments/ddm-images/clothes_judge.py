@@ -1,7 +1,5 @@
 """Measure how far drawn clothes are from the test images, in the features of a small classifier."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

@@ -4,8 +4,6 @@ Results are stored in runs/ddm-images, by the trial and the code of `decent.expe
 interrupted experiment continues.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 from dataclasses import dataclass, replace

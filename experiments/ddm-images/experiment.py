@@ -1,7 +1,5 @@
 """Compare experts with one model on the pixels of Fashion-MNIST, each with its own search."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor

@@ -7,8 +7,6 @@ Each host is a network namespace with an ssh server and a home folder of its own
 data. The command runs in a fifth. In the second run, one host loses power in each phase.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 python experiments/ddm-images/parts.py [networks] [search] [machines] [pictures]
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor

@@ -4,8 +4,6 @@ python drawing_cost.py ENSEMBLE STEPS base|experts      prints the peak memory o
 python drawing_cost.py ENSEMBLE STEPS both              prints the ratio of their times
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 import sys

@@ -1,7 +1,5 @@
 """Four owners adapt one pretrained diffusion model: as experts, merged, together, or pooled."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

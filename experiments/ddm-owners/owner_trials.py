@@ -3,8 +3,6 @@
 All results are kept in the folder `runs/ddm-owners`, so an interrupted experiment continues.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

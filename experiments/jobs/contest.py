@@ -1,7 +1,5 @@
 """Decide which runs the comparison needs, and make those that are not stored."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Time real jobs alone, with decent and with its rivals. This needs root."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any

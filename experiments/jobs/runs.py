@@ -1,7 +1,5 @@
 """Run one job to its end, alone or on two emulated machines, and time the whole command."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """Compare runs on two machines with those of one, and account for their seconds."""
 
-from __future__ import annotations
-
 from heapq import nlargest
 from statistics import fmean, median
 from typing import Any, NamedTuple

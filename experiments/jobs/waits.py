@@ -3,8 +3,6 @@
 python experiments/jobs/waits.py [waits] [forced] [lockstep] [times]
 """
 
-from __future__ import annotations
-
 import sys
 import tomllib
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ costs by which they choose the code. Each part takes about two minutes and 6 GB,
 table in the README.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

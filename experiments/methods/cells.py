@@ -1,7 +1,5 @@
 """One training of the comparison: a cell, a method with its settings, and a seed."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple

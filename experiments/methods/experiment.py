@@ -1,7 +1,5 @@
 """Compare the methods of `--averaging` on the same divided batches, in virtual time."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import astuple, dataclass, replace

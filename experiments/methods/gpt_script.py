@@ -6,8 +6,6 @@ This is the script that decent runs unchanged. A step on the whole batch waits u
 have passed, a third of them in the forward pass. A part of the batch takes its share of that time.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import sysconfig

@@ -8,8 +8,6 @@ of this machine, and no step sleeps. So the times show what the methods cost, an
 machines would gain.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

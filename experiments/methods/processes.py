@@ -7,8 +7,6 @@
 Each part stores its rows in results/, and replaces its table in the README.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The published methods, in lockstep. They get the best route for each mean, and no jitter."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

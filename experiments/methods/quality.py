@@ -1,7 +1,5 @@
 """Train small models with the default method, and compare their losses with one machine's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from statistics import fmean

@@ -5,8 +5,6 @@ model. Only payloads count against a link, for all contenders alike: the small m
 large ones, whose headers are negligible.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

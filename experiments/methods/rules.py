@@ -3,8 +3,6 @@
 Words select rows by the name of their rule.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import tomllib

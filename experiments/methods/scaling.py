@@ -4,8 +4,6 @@ The workers are in one process, in virtual time, with random steps of a second a
 for each value. So the processor time includes the simulation, but no sockets or encryption.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import sys
 import time

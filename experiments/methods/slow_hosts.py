@@ -9,8 +9,6 @@ with gossip of this commit. The rows replace the table in the README.
 statuses would take half of so thin a link, and next to nothing of a real one.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

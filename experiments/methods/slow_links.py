@@ -9,8 +9,6 @@ Each part stores its rows in results/, and replaces its table in the README. An 
 continues from runs/slow-links-so-far.jsonl.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import astuple, replace

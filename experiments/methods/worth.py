@@ -1,7 +1,5 @@
 """How many machines several are worth: the time of one machine alone, divided by theirs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path

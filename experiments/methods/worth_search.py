@@ -1,7 +1,5 @@
 """Tune each contender on one seed, and measure its worth on others."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import astuple, replace

@@ -3,8 +3,6 @@
 `accusations.py FIRST_SEED` trains an MLP on Fashion-MNIST at 7×7 pixels, in virtual time.
 """
 
-from __future__ import annotations
-
 import sys
 from itertools import product
 from pathlib import Path

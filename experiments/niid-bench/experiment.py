@@ -1,7 +1,5 @@
 """Ten parties with few labels each: decent's default, next to whole means."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import astuple, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The setting of NIID-Bench (Li et al., arXiv 2102.02079), and the ways to train in it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

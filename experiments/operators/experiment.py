@@ -7,8 +7,6 @@ spread of the honest models (`little`: Baruch, Baruch & Goldberg, "A Little Is E
 approach the exact mean.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from itertools import islice

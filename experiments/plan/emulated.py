@@ -4,8 +4,6 @@ The hosts share the cores of this machine, so a local step also waits for `step_
 device computed it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

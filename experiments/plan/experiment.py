@@ -1,7 +1,5 @@
 """Compare the estimate of `decent plan` for a run over slow links with the run."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory

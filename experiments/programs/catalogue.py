@@ -1,7 +1,5 @@
 """The programs of the suite, as programs.toml describes them."""
 
-from __future__ import annotations
-
 import csv
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The command that runs the suite, and stores its results."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Judge a run with two workers by the runs alone, and write the table."""
 
-from __future__ import annotations
-
 import msgspec
 from programs.catalogue import Program
 from programs.trial import Trial

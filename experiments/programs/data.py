@@ -1,7 +1,5 @@
 """Write the programs' data, which are the same for all seeds."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from pathlib import Path

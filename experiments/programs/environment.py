@@ -1,7 +1,5 @@
 """Install a program and decent into an environment of their own."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
@@ -103,7 +101,7 @@ class Environment:
         git = ["git", "--no-optional-locks", "-C", package]
         try:
             commit = self._call(*git, "rev-parse", "--short=8", "HEAD")
-        except (click.ClickException, FileNotFoundError):
+        except click.ClickException, FileNotFoundError:
             return "unknown"
         return f"{commit} with changes" if self._call(*git, "status", "-s", ".") else commit
 

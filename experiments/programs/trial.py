@@ -1,7 +1,5 @@
 """Run a program once, in a new folder, and read what it has left there."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """The command, which makes the runs that are missing, and writes the tables."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import product
 from pathlib import Path

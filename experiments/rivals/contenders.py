@@ -1,7 +1,5 @@
 """The contenders, and the settings that the search tries for each."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from experiments.rivals.records import Settings

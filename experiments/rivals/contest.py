@@ -1,7 +1,5 @@
 """Search each contender's settings on one seed, and measure them on another."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

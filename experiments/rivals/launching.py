@@ -1,7 +1,5 @@
 """Run a contender once, as real processes, and measure it."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

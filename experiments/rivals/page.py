@@ -1,7 +1,5 @@
 """Write the tables from the stored runs, into results/ and the README."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,9 +1,6 @@
 """Prepare what the runs need, once: the job's data, and an environment with the rivals."""
 
-from __future__ import annotations
-
 import subprocess
-import sys
 from pathlib import Path
 
 import click
@@ -22,6 +19,7 @@ PACKAGES = (
 )
 MODEL = "openai-community/gpt2"
 FORTUNES = Path("/usr/share/games/fortunes")
+RIVALS_PYTHON = "python3.11"  # torchft has no build for the Python that decent needs
 CHARACTERS_OF_A_FILE, WORDS, ROW_TOKENS = 9000, 1024, 33
 NAMES_IN_GPT2 = {
     "attention_in.0": "h.0.ln_1",
@@ -41,7 +39,7 @@ def rivals_python(home: Path) -> Path:
     stamp = folder / "installed.txt"
     if not stamp.exists() or stamp.read_text() != " ".join(PACKAGES):
         click.echo(f"installing the rivals into {folder}")
-        subprocess.run([sys.executable, "-m", "venv", folder], check=True)
+        subprocess.run([RIVALS_PYTHON, "-m", "venv", folder], check=True)
         subprocess.run([python, "-m", "pip", "install", "-q", *PACKAGES], check=True)
         stamp.write_text(" ".join(PACKAGES))
     return python

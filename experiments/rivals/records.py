@@ -1,7 +1,5 @@
 """Keep each finished run in a file, so that no run is made twice."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from pathlib import Path

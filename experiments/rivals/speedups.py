@@ -1,7 +1,5 @@
 """Turn a loss and a time into a speed-up over one machine."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import pairwise
 

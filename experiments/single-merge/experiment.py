@@ -5,8 +5,6 @@ evaluated. The data of a worker have few classes. Contenders that send at most `
 compared with synchronous all-reduce.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import cycle
 from pathlib import Path

@@ -4,8 +4,6 @@ Outside the window workers exchange at `base` times the mean rate, or not at all
 the accuracy of the merged model and of the local ones for each position of the window.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

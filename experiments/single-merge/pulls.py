@@ -6,8 +6,6 @@ unchanged only on average.
     x_i ← x_i − η g_i(x_i),    then with probability `rate`    x_i ← (x_i + x_j)/2
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import count

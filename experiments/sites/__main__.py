@@ -4,8 +4,6 @@ Each contender's results replace its file in results/PART/, and the README's tab
 again. Without a contender, only the tables are written.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

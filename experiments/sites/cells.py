@@ -5,8 +5,6 @@
 It runs in a process of its own, so that decent can come from another checkout.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The cells of the grid: how five sites split Fashion-MNIST, and the script that each one runs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import cache

@@ -4,8 +4,6 @@ A site uploads no more than a cell's uplink carries during the steps of the larg
 favours these methods: uploads take no time, and the server's exact answer is free.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from statistics import fmean

@@ -6,8 +6,6 @@
 It runs with a Python that has Flower and torch, and does not import decent.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import multiprocessing

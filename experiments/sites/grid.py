@@ -1,7 +1,5 @@
 """The grid in virtual time: measure a contender in all cells, and compare the contenders."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

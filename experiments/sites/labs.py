@@ -1,7 +1,5 @@
 """Three labs with real processes, next to Flower."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Write the tables of the README from the stored results."""
 
-from __future__ import annotations
-
 import re
 
 from sites import grid, labs, pretrained

@@ -1,7 +1,5 @@
 """Three sites fine-tune a pretrained model on three kinds of text, with real processes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run a script with real processes: on the pooled data, at each site alone, or with decent."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -5,8 +5,6 @@
 The three labs train in a simulation, and then on emulated hosts with the same links.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import sys

@@ -1,7 +1,5 @@
 """Store what one contender has reached in one part, and read it again."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

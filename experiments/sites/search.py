@@ -1,7 +1,5 @@
 """Tune the settings of a rival."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 

@@ -1,7 +1,5 @@
 """Train a cell with decent's workers in virtual time, using the checkout that is on the path."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

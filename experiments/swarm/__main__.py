@@ -3,8 +3,6 @@
 Each part stores its rows in results/, and replaces its table in the README.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ The bucket is a local S3 server. A preemption kills a machine with its mount, an
 mount's cache, so only what was uploaded remains. Needs Linux, rclone and FUSE.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re

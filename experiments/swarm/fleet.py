@@ -1,7 +1,5 @@
 """Run `decent worker` on emulated hosts, follow their steps, and give them faults."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -1,7 +1,5 @@
 """An unchanged Trainer script begins on two emulated hosts, grows to eight, and loses three."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

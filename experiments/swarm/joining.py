@@ -1,7 +1,5 @@
 """Time a newcomer from the end of its download to its first useful step, in young and old runs."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

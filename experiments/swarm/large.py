@@ -1,7 +1,5 @@
 """The list of members in a large run, in virtual time, with the time-outs of a real one."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from typing import Any

@@ -4,8 +4,6 @@ Each is replaced twice, beginning with the first. Then both die at once, and a n
 from a copy of one folder, at another path and address. One more joins it. No host gets a notice.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

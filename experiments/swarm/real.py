@@ -1,7 +1,5 @@
 """Real processes on this machine: a slow worker, forty workers, and memory under churn."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from pathlib import Path

@@ -7,8 +7,6 @@ The hosts wait for each other at the start, because who begins first changes the
 per cent. So they also expect four at the end, and exit with an error that names the lost ones.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Iterator

@@ -1,8 +1,6 @@
 """Gossip under churn in virtual time: a step takes ten seconds, and an uplink carries one bit for
 each parameter meanwhile. Each machine trains on batches of its own, as under torchft."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

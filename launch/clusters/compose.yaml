@@ -1,7 +1,7 @@
 # DECENT_TOKEN=$(decent keygen --token) docker compose -f THIS FILE up
 # Started again, it continues the run. For a new run, write a new file.
 x-run: &run
-  image: YOUR-IMAGE               # build it with Python 3.11 or newer, a clone of decent and your code
+  image: YOUR-IMAGE               # build it with Python 3.14 or newer, a clone of decent and your code
   volumes: [.:/work]
   working_dir: /work
   shm_size: 2gb                   # for the processes of data loaders

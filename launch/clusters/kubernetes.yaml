@@ -31,7 +31,7 @@ spec:
       terminationGracePeriodSeconds: 90   # to end the step and write a checkpoint
       containers:
         - name: worker
-          image: YOUR-IMAGE       # build it with Python 3.11 or newer, a clone of decent and your code
+          image: YOUR-IMAGE       # build it with Python 3.14 or newer, a clone of decent and your code
           command: [bash, -c]
           args:
             - |

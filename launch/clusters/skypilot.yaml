@@ -18,7 +18,7 @@ setup: |
   set -e
   # The image's Python may be too old. uv also chooses the torch that fits the driver.
   export PATH=$PATH:~/.local/bin UV_TORCH_BACKEND=auto
-  uv venv --clear --python 3.12 ~/decent-env
+  uv venv --clear --python 3.14 ~/decent-env
   . ~/decent-env/bin/activate
   uv pip install -c ~/decent-source/constraints.txt ~/decent-source
   if [ -e requirements.txt ]; then uv pip install -r requirements.txt; fi

@@ -1,7 +1,5 @@
 """Run a script as `python` does, in a fork of the server that has imported torch already."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import runpy

@@ -1,7 +1,5 @@
 """Generated scripts that keep a best model, a history and a log, each in one of the usual ways."""
 
-from __future__ import annotations
-
 from textwrap import indent
 from typing import NamedTuple
 

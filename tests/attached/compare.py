@@ -1,7 +1,5 @@
 """Run a script without decent and with it. What it does alone is the right answer."""
 
-from __future__ import annotations
-
 import math
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Generate training scripts that know nothing of decent, from the habits that users have."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """A batch is divided only as far as its batch norm layers bear that."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """A break leaves the best model, the history and the log of a script as they are without it."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

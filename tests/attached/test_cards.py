@@ -1,7 +1,5 @@
 """Runs on imitated cards (see `card.py`), and scripts that fail on their parts."""
 
-from __future__ import annotations
-
 import shutil
 from typing import Any
 

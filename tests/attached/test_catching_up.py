@@ -1,7 +1,5 @@
 """A second machine joins a run that has a past. Each script has a folder `OUT` as its disk."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Scripts whose parts do not simply add up: the difference is repaired, or the run names it."""
 
-from __future__ import annotations
-
 import pytest
 from real.runs import Project
 

@@ -1,7 +1,5 @@
 """Each of torch's ways to clip allows for the larger gradient of a part of the batch."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The comparison with the run alone can fail."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

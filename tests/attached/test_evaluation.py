@@ -1,7 +1,5 @@
 """Workers share the results of an evaluation only if their models are equal."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """A worker that is not the main process sees its own files, and leaves the real ones alone."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -106,11 +104,10 @@ def test_the_script_sees_what_it_sees_alone(tmp_path: Path, script: str) -> None
 
 @pytest.mark.long
 @pytest.mark.skipif(not shutil.which("micromamba"), reason="micromamba is not installed")
-@pytest.mark.parametrize("version", ["3.13", "3.14"])
-def test_folders_are_listed_alike_by_a_newer_python(tmp_path: Path, version: str) -> None:
-    """pathlib lists them in another way in each of these, and decent replaces private names."""
+def test_folders_are_listed_alike_by_a_newer_python(tmp_path: Path) -> None:
+    """pathlib lists them in another way in most versions, and decent replaces private names."""
     home = tmp_path / "python"
     options = ["--yes", "--quiet", "--override-channels", "--channel", "conda-forge"]
-    subprocess.run(["micromamba", "create", *options, "-p", home, f"python={version}"], check=True)
+    subprocess.run(["micromamba", "create", *options, "-p", home, "python=3.15"], check=True)
     check_same_view(tmp_path, home / "bin/python", LISTING)
     shutil.rmtree(home)

@@ -3,8 +3,6 @@
 `EXAMPLES=12 pytest tests/attached/test_frameworks.py` tries so many for each framework.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 

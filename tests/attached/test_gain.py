@@ -1,7 +1,5 @@
 """Compare the estimated speed-up with the true one, on simulated machines."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections import UserDict

@@ -4,8 +4,6 @@ A batch is cut before its loss is known. So the first divided step with a new te
 its weight rises, so may the second, because a rise can look like a division by the length.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Test unchanged scripts that use a GradScaler or CUDA graphs."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The states that a worker takes from a peer, and the steps that it repeats until then."""
 
-from __future__ import annotations
-
 import pickle
 import zlib
 from collections.abc import Callable, Iterator

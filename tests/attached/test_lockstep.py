@@ -1,7 +1,5 @@
 """Sites of unequal sizes save one model that knows all their classes, also after a fault."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from real.runs import Project, Run

@@ -1,7 +1,5 @@
 """A plain loop reports its quality with `decent.log`, and its schedule knows its progress."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Scripts with a loop of their own do with several workers what they do alone."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 

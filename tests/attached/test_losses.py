@@ -3,8 +3,6 @@
 The right answer is torch's gradient on the whole batch.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """A plain loop does the job that it does alone with each named method, as with the default."""
 
-from __future__ import annotations
-
 import pytest
 from real.runs import Project
 

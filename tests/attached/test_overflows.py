@@ -1,7 +1,5 @@
 """A step that overflows in float16 changes no estimate that decent makes from gradients."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import cache
 from typing import Any

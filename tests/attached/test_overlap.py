@@ -1,7 +1,5 @@
 """Steps whose loading overlaps with a card's work are timed correctly, and compiled once."""
 
-from __future__ import annotations
-
 import re
 from itertools import product
 from random import Random

@@ -1,7 +1,5 @@
 """Which step size the parts of a batch get."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """A script that catches up gets its recorded numbers, tensors, models and logs back."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 import statistics

@@ -1,7 +1,5 @@
 """Samplers that are read without the workers' common random numbers need none."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

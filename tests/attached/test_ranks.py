@@ -1,7 +1,5 @@
 """What a script leaves to its first process happens once, however it asks for that process."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """A script that restores earlier weights, or draws new ones, trains on from them."""
 
-from __future__ import annotations
-
 import pytest
 from real.runs import Project
 

@@ -1,7 +1,5 @@
 """The model, the logs and the output of a script stay the script's, whatever happens to the run."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Workers divide only what all of them have, and batches keep an order that a script can know."""
 
-from __future__ import annotations
-
 import pytest
 from real.runs import Project
 

@@ -1,7 +1,5 @@
 """Whatever saves, and whoever comes first, the real files are those of the script alone."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

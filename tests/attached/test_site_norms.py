@@ -1,7 +1,5 @@
 """Sites with different scanners save one model with batch norm, which is right for both."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from real.runs import Project

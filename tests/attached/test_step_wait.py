@@ -1,7 +1,5 @@
 """Real workers that wait for each other's steps begin the next one with nearly the same model."""
 
-from __future__ import annotations
-
 import json
 import re
 

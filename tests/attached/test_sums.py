@@ -1,7 +1,5 @@
 """What a script sums over a pass is the figure that it has alone, or its batches are whole."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Real workers on links of a few hundredths of a bit per parameter and step."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

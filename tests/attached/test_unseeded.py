@@ -1,7 +1,5 @@
 """Generators without a seed give all workers one split, and each its own augmentations."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Scripts with which workers could wait for each other, or for themselves, for ever."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

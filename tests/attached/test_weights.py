@@ -1,7 +1,5 @@
 """The saved weights are the common ones, however they are saved and however large they are."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from real.runs import Project

@@ -3,8 +3,6 @@
 A run lasts from the end of its first step until both workers have saved the model.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

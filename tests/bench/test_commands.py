@@ -1,7 +1,5 @@
 """The benchmark of whole commands: its clock, and that each part runs."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The estimate of what a run needs, compared with the run."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

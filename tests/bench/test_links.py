@@ -1,7 +1,5 @@
 """Links between hosts of a testbed are measured. A script stands in for ssh."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`decent plan --check` on this machine, and on one where something is wrong."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """The measurement of a worker's memory."""
 
-from __future__ import annotations
-
 import pytest
 
 from experiments.tools.bench.memory import bench_memory

@@ -1,7 +1,5 @@
 """A merge needs little more than the minimum that its links allow. Times are virtual."""
 
-from __future__ import annotations
-
 import pytest
 
 from decent.errors import ConfigError

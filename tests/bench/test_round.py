@@ -1,7 +1,5 @@
 """The measurement of a round's cost."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """The benchmark of whole simulations, and the plain loop that it compares them with."""
 
-from __future__ import annotations
-
 from experiments.tools.bench.simulate import measure_whole_runs, train_plain_dpsgd
 
 

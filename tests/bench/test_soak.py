@@ -1,7 +1,5 @@
 """A short soak test: it measures memory, files and exchanges."""
 
-from __future__ import annotations
-
 import pytest
 
 from decent.errors import ConfigError

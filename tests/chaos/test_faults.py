@@ -1,7 +1,5 @@
 """The planned faults follow from the seed, and leave enough workers that can merge."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Faults lose, delay, repeat, reorder and damage the messages on an edge. Times are virtual."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Real runs under faults survive them, and runs that cannot have faults are refused."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A worker announces each of its steps, and does the damage that the injector answers."""
 
-from __future__ import annotations
-
 import os
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The verdict names what is wrong with a run. Ledgers come from clusters in virtual time."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """When a watchdog reports a hang. Statuses and times are made up."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

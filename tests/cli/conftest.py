@@ -5,9 +5,6 @@ FAKES: `engine` stands in for `decent.launcher.launch`, `decent.simulation.simul
 figures; everything above it is real.
 """
 
-from __future__ import annotations
-
-import inspect
 import subprocess
 import sys
 from collections.abc import Callable
@@ -74,16 +71,9 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def runner() -> CliRunner:
-    """Click's runner, whose results have stdout and stderr apart, as all do from click 8.2 on."""
-    if "mix_stderr" in inspect.signature(CliRunner).parameters:
-        return CliRunner(mix_stderr=False)  # type: ignore[call-arg]
-    return CliRunner()
-
-
 def decent(*arguments: str | Path) -> Result:
     """The command in this process."""
-    return runner().invoke(main, [str(each) for each in arguments], prog_name="decent")
+    return CliRunner().invoke(main, [str(each) for each in arguments], prog_name="decent")
 
 
 def process(

@@ -1,7 +1,5 @@
 """`decent report --audit` on the folders of simulations, and on other folders."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

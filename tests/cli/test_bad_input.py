@@ -1,8 +1,6 @@
 """What cannot be used is refused before anything starts: exit code 2, one line that says what was
 given, what was expected and what to do, and no run folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`decent tasks`, `topology show` and `merge` on real files."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

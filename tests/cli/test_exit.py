@@ -1,7 +1,5 @@
 """A command skips Python's last collection of garbage, unless a user's code may need it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

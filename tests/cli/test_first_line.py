@@ -1,7 +1,5 @@
 """The first line of a run, and its summary, say which method it uses."""
 
-from __future__ import annotations
-
 import io
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Help comes at once: no command's help imports what only running it needs."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`decent simulate` without delays: the run folder, Ctrl-C and resuming, and invalid input."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """Ctrl-C while a command imports a library, at the places where Python would mishandle it."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

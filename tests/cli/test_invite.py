@@ -1,7 +1,5 @@
 """What an invitation says about data that are not sent."""
 
-from __future__ import annotations
-
 import pytest
 
 from decent.cli.invite import _print_files, outermost_paths

@@ -1,7 +1,5 @@
 """The script of another person runs only after the user has seen it and agreed."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

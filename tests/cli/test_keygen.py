@@ -1,7 +1,5 @@
 """`decent keygen`, and the flag that turns encryption off."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`decent leave` lets a worker go before the end of a run, which keeps what it has learned."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`decent merge` of adapters in folders, as peft saves them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

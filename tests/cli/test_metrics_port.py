@@ -1,7 +1,5 @@
 """The metrics that `--metrics-port` serves."""
 
-from __future__ import annotations
-
 import socket
 import time
 from pathlib import Path

@@ -3,8 +3,6 @@
 They are made in a TOML file, on the command line, and in the library.
 """
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Options and tables of the documentation are made from the declarations of the settings."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 
@@ -78,7 +76,7 @@ def test_an_option_takes_what_its_key_takes(key: str, value: str) -> None:
     def is_taken(take: Any) -> bool:
         try:
             take()
-        except (click.BadParameter, ConfigError):
+        except click.BadParameter, ConfigError:
             return False
         return True
 

@@ -1,7 +1,5 @@
 """An output path that cannot be written is refused before the work, with exit code 2."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -1,8 +1,6 @@
 """A run explains itself: the page is whole and needs nothing else, its curves are a table that says
 what the journals say, and Perfetto gets events in pairs. The runs are real, simulated ones."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

@@ -1,8 +1,6 @@
 """`decent launch` and `decent simulate` over a FAKE engine (see conftest): what reaches it, what is
 written, what is shown, and the exit code."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

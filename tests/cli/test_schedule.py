@@ -1,7 +1,5 @@
 """`decent plan`: what a run will send, and when."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

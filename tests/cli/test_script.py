@@ -1,8 +1,6 @@
 """A script on the command line and in a configuration: what reaches the engine, what is recorded,
 and what is refused beside it."""
 
-from __future__ import annotations
-
 import json
 from itertools import product
 from pathlib import Path

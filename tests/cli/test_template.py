@@ -1,7 +1,5 @@
 """Templates for clusters are valid files that start the run."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """`decent top` shows a run that another process has started, until its end."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`decent topology optimize` and `show` on large graphs, and their bad input."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

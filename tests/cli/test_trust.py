@@ -1,8 +1,6 @@
 """Folders run no code: every name in every file of theirs, put in place of what is there, leads to
 a module that must never be imported, whatever command reads the folder."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Compiles the strict device (see `strict/device.cpp`)."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The figures of docs/measurements.md: pytest -s tests/devices/measure_copies.py"""
 
-from __future__ import annotations
-
 import time
 from contextlib import nullcontext
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The main jobs on an accelerator that refuses tensors of the CPU, with and without float64."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

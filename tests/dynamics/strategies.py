@@ -1,7 +1,5 @@
 """Hypothesis strategies for methods, their constants, and states."""
 
-from __future__ import annotations
-
 import numpy as np
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays

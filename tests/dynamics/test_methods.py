@@ -1,7 +1,5 @@
 """The properties and exact constants of each method, and how methods are found by name."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import fields, replace

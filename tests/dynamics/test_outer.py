@@ -1,7 +1,5 @@
 """Methods with outer steps equal those of their papers, round by round."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -5,8 +5,6 @@ drifts to the event's time, then jumps. The moments are exact expectations over 
 of the linear maps that `System` applies: M ↦ Σ_events rate·(J M Jᵀ − M) + F M + M Fᵀ.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace

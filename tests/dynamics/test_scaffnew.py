@@ -1,7 +1,5 @@
 """Scaffnew corrects local steps for the difference between the workers' data."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Properties of every linear system with jumps."""
 
-from __future__ import annotations
-
 from decimal import Decimal, localcontext
 
 import numpy as np

@@ -1,7 +1,5 @@
 """What the tests of `add` and `remove` share: pictures, a small ensemble, and quick training."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

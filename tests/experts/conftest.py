@@ -1,7 +1,5 @@
 """One thread: these models are too small for more, and tests run beside each other."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

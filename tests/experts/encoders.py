@@ -1,7 +1,5 @@
 """Text encoders for tests: small ones with random weights, and one that needs no library."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Small pipelines of diffusers with random weights, one of each kind that owners may use."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import diffusers

@@ -1,8 +1,6 @@
 """A pretrained autoencoder as the space that experts live in: images are encoded once, and whoever
 has the ensemble's folder decodes as that autoencoder does."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

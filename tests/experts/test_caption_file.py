@@ -1,7 +1,5 @@
 """Captions are encoded once, stored without padding, and read by sample."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,8 +1,6 @@
 """From images with captions to samples of a text: the models get the captions, and what is drawn
 depends on the text."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`decent experts add` and `remove`. Most tests train in their own process, to save time."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

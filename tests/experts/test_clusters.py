@@ -1,7 +1,5 @@
 """Clusters of samples are balanced within bounds, never empty, and reproducible."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

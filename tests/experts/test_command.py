@@ -1,7 +1,5 @@
 """The commands `decent experts partition` and `show`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

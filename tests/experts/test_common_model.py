@@ -1,7 +1,5 @@
 """Experts branch from a common model, and baselines get the ensemble's budget."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

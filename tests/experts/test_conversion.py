@@ -1,7 +1,5 @@
 """Pretrained models draw the samples that diffusers draws, and can be trained further."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

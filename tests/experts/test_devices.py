@@ -1,8 +1,6 @@
 """Experts on devices. Torch's "meta" device stands for a GPU: computing with a tensor not moved to
 it fails."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Models of diffusers as experts."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

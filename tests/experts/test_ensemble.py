@@ -1,7 +1,5 @@
 """The ensemble: which experts it evaluates, lost experts, and invalid parts."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 
 import pytest

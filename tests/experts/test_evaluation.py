@@ -1,7 +1,5 @@
 """Likelihoods, losses, distances and pictures, compared with known results."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

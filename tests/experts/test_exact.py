@@ -1,7 +1,5 @@
 """The identities of decentralized flow matching, on data whose flows are known, to 1e-9."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from exact import Empirical, Exact, GaussianMixture

@@ -1,7 +1,5 @@
 """Only a limited number of experts is in memory, and their answers do not change."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

@@ -1,7 +1,5 @@
 """Exported ensembles are loaded by diffusers and give the same samples without decent."""
 
-from __future__ import annotations
-
 import ast
 import json
 import os

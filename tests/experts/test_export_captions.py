@@ -1,8 +1,6 @@
 """Exported ensembles of diffusers' own models draw the same images for a text as decent does, where
 decent is not installed."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

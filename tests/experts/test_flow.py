@@ -1,7 +1,5 @@
 """The losses of experts and students, and the distribution of times."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

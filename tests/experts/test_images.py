@@ -1,8 +1,6 @@
 """Folders of images: every kind comes out as a viewer shows it, what is none is told of, and the
 commands of docs/diffusion.md lead from one to a picture."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

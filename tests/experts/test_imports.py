@@ -1,7 +1,5 @@
 """Commands of the experts do not import large libraries that they do not need."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Networks of an ensemble are trained independently: alone, in parallel, killed, and resumed."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The latent space keeps distances up to one scale, has unit mean square, and is reproducible."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """An ensemble can use the latent space of another one, and start from its networks."""
 
-from __future__ import annotations
-
 import warnings
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What the files of an image collection mean."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Networks: shapes, the linear skip, conditions, cost, and invalid options."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

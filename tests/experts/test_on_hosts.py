@@ -1,7 +1,5 @@
 """`decent experts run`. A host is a home folder, which a script in the place of ssh enters."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Owners train experts of a pretrained pipeline, and anybody combines them."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """An ensemble of owners' experts is evaluated, and is exported to draw without decent."""
 
-from __future__ import annotations
-
 import ast
 import json
 import os

@@ -1,7 +1,5 @@
 """A partition has every sample once, assigns new ones by the same rule, and refuses other data."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Paths: their ends, their derivatives, the time of a ratio; predictions near the ends."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from hypothesis import given

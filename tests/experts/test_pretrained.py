@@ -1,7 +1,5 @@
 """Experts that start from models of diffusers: what is read, kept, started fresh and refused."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import warnings

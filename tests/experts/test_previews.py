@@ -1,7 +1,5 @@
 """Images that networks draw while they are trained, without any effect on the training."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The router: log π where batches are balanced, calibration, and samples of the experts' own."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

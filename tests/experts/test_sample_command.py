@@ -1,7 +1,5 @@
 """The command `decent experts sample`."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Solvers converge with their order; samples don't depend on their batches."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 

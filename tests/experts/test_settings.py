@@ -1,7 +1,5 @@
 """Settings of an ensemble are stored unchanged, and errors name the field."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

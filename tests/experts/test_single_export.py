@@ -1,7 +1,5 @@
 """The student and the dense model, exported to diffusers, give the same samples without decent."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Data sources: shapes and ranges, memory-mapped files, and digests of the content."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

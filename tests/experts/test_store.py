@@ -1,7 +1,5 @@
 """The folder of an ensemble: networks are stored unchanged, and files that do not match refused."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

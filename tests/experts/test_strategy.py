@@ -1,7 +1,5 @@
 """Strategies: weights sum to 1, truncations keep the right experts, and draws are unbiased."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from hypothesis import given

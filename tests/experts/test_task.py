@@ -1,7 +1,5 @@
 """Several workers share one expert, and the merged model is stored in the ensemble."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,8 +1,6 @@
 """Text encoders: captions have the same rows as the models that encode them, and do not depend on
 other captions."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

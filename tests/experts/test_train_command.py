@@ -1,7 +1,5 @@
 """The commands `decent experts train`, `router` and `evaluate`: output and exit codes."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Images are mirrored and cropped in training, whatever the latent space."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

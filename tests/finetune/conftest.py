@@ -1,7 +1,5 @@
 """A small language model for all tests of this folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """However people have saved their data, the samples are the same, and what is ignored is named."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Complete runs that fine-tune the small language model."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

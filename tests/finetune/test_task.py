@@ -1,7 +1,5 @@
 """The task `finetune` with a small language model."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

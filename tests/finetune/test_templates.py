@@ -1,7 +1,5 @@
 """Tokens and masks are those of TRL and transformers, for each chat template that TRL ships."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from importlib.resources import files

@@ -1,7 +1,5 @@
 """Reading texts, formatting conversations, and packing them into windows."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from pathlib import Path

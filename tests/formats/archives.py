@@ -6,8 +6,6 @@
 An archive holds only names and contents, so the same files give the same archive.
 """
 
-from __future__ import annotations
-
 import io
 import lzma
 import sys

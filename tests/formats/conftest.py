@@ -1,7 +1,5 @@
 """Copies of the files that releases wrote, for tests to work in."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterable
 from pathlib import Path

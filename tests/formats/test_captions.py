@@ -4,8 +4,6 @@ Its text encoder is small, with random weights, and knows the words "a red blue 
 are samples that the release drew.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

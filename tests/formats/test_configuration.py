@@ -1,7 +1,5 @@
 """Configurations of earlier releases, in files and as tables, mean what they meant."""
 
-from __future__ import annotations
-
 import pkgutil
 from pathlib import Path
 from typing import Any

@@ -9,8 +9,6 @@
 With each are samples that its release drew.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

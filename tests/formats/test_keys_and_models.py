@@ -1,7 +1,5 @@
 """Pairs of keys and models in safetensors: a file of a newer version is told from a damaged one."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Replays of this version's recordings are in tests/launcher/test_replay.py.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

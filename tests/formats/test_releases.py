@@ -1,7 +1,5 @@
 """Each release is recorded in all places, and has a version of its own."""
 
-from __future__ import annotations
-
 import lzma
 import re
 import tomllib

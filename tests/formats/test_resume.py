@@ -1,7 +1,5 @@
 """Interrupted runs that releases stored resume, with real workers, by the commands of users."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

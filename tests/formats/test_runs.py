@@ -1,7 +1,5 @@
 """Run folders that earlier releases stored, opened by the commands that users run."""
 
-from __future__ import annotations
-
 import csv
 import json
 import shutil

@@ -3,8 +3,6 @@
 Runs that continue from them are in test_resume.py.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Topologies in all forms of file, as every release wrote them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import networkx

@@ -5,8 +5,6 @@ they are taken. `tcp`: connections that are not ZeroMQ's, or stop being so, one 
 `curve`: connections with a key that no worker has. Prints what was sent as JSON.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

@@ -5,8 +5,6 @@ that is not in the run, or not a neighbour. Half of the fields are plausible, so
 the first checks.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 from typing import Any

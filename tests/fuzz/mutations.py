@@ -6,8 +6,6 @@ less than a microsecond to make and decoding it is what takes the time. Everythi
 without it the frames are the same each time.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -1,7 +1,5 @@
 """For malformed frames, the decoder raises ProtocolError or PeerRefused, and allocates little."""
 
-from __future__ import annotations
-
 import tracemalloc
 from typing import Any
 

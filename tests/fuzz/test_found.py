@@ -1,7 +1,5 @@
 """Regression tests for what fuzzing has found: errors, leaks, and strangers with influence."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

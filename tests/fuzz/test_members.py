@@ -1,7 +1,5 @@
 """The list of members under attack: strangers do not enter it, and liars cannot break a worker."""
 
-from __future__ import annotations
-
 from random import Random
 
 import msgspec

@@ -1,8 +1,6 @@
 """Fuzzing beyond the header: payloads of every codec, frames that refer to shared memory, and the
 files with the workers' addresses."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

@@ -1,8 +1,6 @@
 """Real workers exchange while strangers attack their ports: no worker stops, their memory does not
 grow, exchanges continue, and the ledgers balance."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,8 +1,6 @@
 """A worker under attack, in virtual time. Strangers change nothing at all. A lying worker of the
 run can change the models of its peers, but it causes no error and no growth of memory."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Whole runs of the examples, in which a worker dies on the way."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

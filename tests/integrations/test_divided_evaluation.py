@@ -1,7 +1,5 @@
 """Workers that divide an evaluation print the figures that the Trainer computes by itself."""
 
-from __future__ import annotations
-
 import json
 from itertools import product
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The frozen base of an adapter stays where it is, and each worker may load it in its own way."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Lightning's Trainer as a worker: its steps, its checkpoints, and the merged model."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from launcher.conftest import job as job

@@ -1,7 +1,5 @@
 """A library that has moved a class which decent patches is named. One that lacks it is not."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from importlib import import_module

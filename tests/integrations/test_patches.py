@@ -1,7 +1,5 @@
 """A library that lacks a name which decent replaces is named, and keeps its other patches."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from importlib import import_module

@@ -1,7 +1,5 @@
 """A run on a model of peft leaves an adapter that peft opens, and stores the base only once."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

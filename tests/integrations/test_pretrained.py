@@ -1,7 +1,5 @@
 """The default way to average, with real processes and a real pretrained language model."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

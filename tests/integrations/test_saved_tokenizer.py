@@ -1,7 +1,5 @@
 """`pretrained/` has the model's tokenizer or processor, and never one that may be another's."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from pathlib import Path

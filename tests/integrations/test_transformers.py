@@ -1,7 +1,5 @@
 """The Trainer of transformers as a worker: its steps, its checkpoints, and the merged model."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

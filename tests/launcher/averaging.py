@@ -3,8 +3,6 @@
 `Probe` is a script that shows whether workers learn from each other, at any point of a run.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Lets a folder lack what a mounted bucket may lack. As `sitecustomize`, it does so for $BUCKET."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -4,8 +4,6 @@ Each home has one computer, 192.168.1.2, behind a router of its own that lets no
 routers' addresses look public, or they would map no ports; no packet leaves the namespaces.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -3,8 +3,6 @@
 All tests of one session share a fork server, so that torch is imported once.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os
@@ -118,7 +116,7 @@ def alive(pid: int) -> bool:
     """Return whether a process runs. A zombie does not."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

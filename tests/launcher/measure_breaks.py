@@ -6,8 +6,6 @@ It needs root and idle cores: the result depends on the steps that pass while a 
 no part of the tests runs it.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -5,8 +5,6 @@
 It needs root, idle cores, and 4 GB on the disk. So no part of the tests runs it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """Round-based methods as users write them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count, islice
 from typing import Any

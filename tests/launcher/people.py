@@ -1,7 +1,5 @@
 """People at computers in network namespaces, who type commands of decent and read what they say."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -6,8 +6,6 @@ It writes to docs/images. It needs root, tmux and two idle cores, so no part of 
 Each host is a network namespace with one core. Halfway, the second one is unplugged for a while.
 """
 
-from __future__ import annotations
-
 import os
 from html import escape
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A real `decent relay` on this machine."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A task that leaves its communicator time in a real run, and is replayed without pauses."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

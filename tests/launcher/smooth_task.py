@@ -1,7 +1,5 @@
 """A task whose recorded runs are alike on any machine, as far as the tests of replays need that."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

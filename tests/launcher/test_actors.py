@@ -1,7 +1,5 @@
 """A run on a Ray cluster of several nodes, which are all this machine."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

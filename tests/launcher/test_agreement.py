@@ -1,7 +1,5 @@
 """Machines that were started with different settings do not train together."""
 
-from __future__ import annotations
-
 import json
 import warnings
 from pathlib import Path

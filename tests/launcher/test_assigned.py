@@ -1,7 +1,5 @@
 """Runs on several machines, each with a run folder of its own; here all are this machine."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Ledgers of real workers in pairs balance if one is killed, and in low precision."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Many workers on one machine: refused if they have no room, and started if they have."""
 
-from __future__ import annotations
-
 import threading
 from multiprocessing import Pipe
 from pathlib import Path

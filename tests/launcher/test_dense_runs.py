@@ -1,7 +1,5 @@
 """Real runs with a model that is large enough for the dense code."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from cli.conftest import decent

@@ -1,7 +1,5 @@
 """Real workers whose models reach the communicator late, and only on demand, as those on GPUs."""
 
-from __future__ import annotations
-
 import pytest
 
 from .averaging import PROBE, check_outcome, config_with

@@ -1,7 +1,5 @@
 """Workers that do not train the same are noticed, and scripted models are trained like others."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Whole runs that encrypt: with keys of their own, and with those that a topology lists."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """How the scripts of real workers end: an early end is a fault, and so is a hang."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

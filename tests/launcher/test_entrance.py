@@ -1,7 +1,5 @@
 """A line has every address that may lead to a machine, and no others."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The example with a Gossip trains a good model on all its data, and the demo runs."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,8 +1,6 @@
 """Real runs with means over all workers, in which one worker fails, harms the model, or sends
 nothing. The summary names it, and the others get a good model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

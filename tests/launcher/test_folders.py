@@ -1,7 +1,5 @@
 """A repeated command finds its run, and no other."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

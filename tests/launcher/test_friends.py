@@ -3,8 +3,6 @@
 With `pytest -s`, the tests print how long people wait.
 """
 
-from __future__ import annotations
-
 import os
 import pty
 import re

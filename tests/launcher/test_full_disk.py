@@ -1,7 +1,5 @@
 """The disk of one machine fills up. That costs the other one nothing, and no training is lost."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 

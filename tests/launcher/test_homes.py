@@ -1,7 +1,5 @@
 """Workers behind real routers that accept no incoming connections."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """Runs on several hosts by ssh; one local ssh server stands for all of them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """One line lets another machine join a run, which sends it settings and script."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Machines of an invited run come and go. Here all are threads, with real workers, and a relay."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

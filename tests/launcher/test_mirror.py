@@ -1,7 +1,5 @@
 """A machine receives each status of another machine from several servers."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

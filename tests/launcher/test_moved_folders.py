@@ -1,7 +1,5 @@
 """One machine's run folder continues the run: in a bucket, at another path and another address."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

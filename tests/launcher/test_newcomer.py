@@ -1,7 +1,5 @@
 """How `decent worker` without --place finds its run, its method and its workers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Errors of the system do not end a run, and none is mistaken for a full disk."""
 
-from __future__ import annotations
-
 import errno
 import os
 import time

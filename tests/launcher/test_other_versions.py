@@ -3,8 +3,6 @@
 Machines of other releases are played by the bytes that these send.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import json

@@ -1,7 +1,5 @@
 """Ports are mapped by a real router's program, miniupnpd, in network namespaces."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Workers may hold an adapter and its frozen base in different precisions."""
 
-from __future__ import annotations
-
 import pytest
 
 from decent.errors import ModelError

@@ -1,7 +1,5 @@
 """Sites with data of their own: whether joining has paid, and what their peers learn."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import closing

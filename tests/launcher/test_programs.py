@@ -1,7 +1,5 @@
 """A worker's program may be a command, and may train in a process or program that it starts."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

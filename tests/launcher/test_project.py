@@ -1,7 +1,5 @@
 """A machine that joins receives the source files that the run needs, and no others."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Another person joins a run whose task, modules and topology are files of a project."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

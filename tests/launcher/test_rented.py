@@ -1,7 +1,5 @@
 """One command works on rented machines: behind a cloud's router, a mapped port, or with a relay."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

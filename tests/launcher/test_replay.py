@@ -1,7 +1,5 @@
 """`decent dev replay`: real runs are repeated to the bit, and the first difference is reported."""
 
-from __future__ import annotations
-
 import json
 import math
 import shutil

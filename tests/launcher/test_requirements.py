@@ -1,7 +1,5 @@
 """A machine that joins learns what it lacks, before any code runs."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

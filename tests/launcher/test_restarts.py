@@ -1,7 +1,5 @@
 """Single workers that are killed and restarted, while the others continue."""
 
-from __future__ import annotations
-
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor

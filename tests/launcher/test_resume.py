@@ -1,7 +1,5 @@
 """Runs that resume after all their processes were killed, the supervisor included."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Machines that are killed and started again end with the run's model, or save none."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Round-based methods in real processes equal their simulations, or end with a clear error."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

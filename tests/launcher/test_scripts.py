@@ -1,7 +1,5 @@
 """`decent launch script.py`: a user's own training loop, once in each worker."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 Both are folders of this computer, and the commands are real.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

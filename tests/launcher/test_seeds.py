@@ -1,7 +1,5 @@
 """A script without a seed is random in each run, and has one split at all workers of a run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Data arrive whole, only once, and only in their folder, whatever the link or the sender does."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -1,7 +1,5 @@
 """A friend with several cards joins a run, in real processes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Signals at awkward moments: in the merge, at the start, to loaders, to threads and handlers."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

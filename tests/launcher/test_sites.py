@@ -1,7 +1,5 @@
 """Which names of labels and tokens let sites train together, and what they tell each other."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A run under Slurm: a cluster of two nodes, which are this machine."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A script finds the environment that it has alone, whatever has started its worker."""
 
-from __future__ import annotations
-
 import pytest
 from real.conftest import project as project
 from real.runs import Project

@@ -4,8 +4,6 @@ Everything is found before a process is started or a file is written. What the a
 finished run is in `observe/test_tampering.py`; docs/files.md has the table of both.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

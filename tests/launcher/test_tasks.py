@@ -1,7 +1,5 @@
 """A run with a task and a schedule that are in files of the user."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A friend gets the torchvision of their torch's build. pip reads indexes in a folder."""
 
-from __future__ import annotations
-
 import os
 import zipfile
 from pathlib import Path

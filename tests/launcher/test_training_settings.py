@@ -1,7 +1,5 @@
 """An interrupted training continues if only settings changed that do not concern its network."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Real workers of different speeds end together, and share the data by their speed."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """A command that trains in a program which decent cannot see ends, and is told so."""
 
-from __future__ import annotations
-
 import warnings
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Which workers the supervisor ends, releases and restarts; tested without processes."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Workers of several processes, which act as one worker for all others."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from cli.conftest import decent

@@ -1,7 +1,5 @@
 """Two machines as commands of their own, which train an unchanged script."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

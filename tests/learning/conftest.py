@@ -1,7 +1,5 @@
 """One thread: these models are too small for more, and tests run beside each other."""
 
-from __future__ import annotations
-
 import torch
 
 torch.set_num_threads(1)

@@ -3,8 +3,6 @@
 peft itself computes what each adapter changes.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Align the units of models, and weigh parameters by their importance."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

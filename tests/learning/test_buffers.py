@@ -1,8 +1,6 @@
 """What a model holds beside the vector: every kind by its policy, and the same from the merge of a
 run as from files."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Convex tasks: gradients, curvature, optimum and duals agree with their definitions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A user's data set is split by its labels, wherever it keeps them, as Dirichlet's law says."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

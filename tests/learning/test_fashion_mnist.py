@@ -1,7 +1,5 @@
 """The idx files of Fashion-MNIST: read as written, refused when damaged."""
 
-from __future__ import annotations
-
 import gzip
 import struct
 from pathlib import Path

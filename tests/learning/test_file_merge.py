@@ -1,7 +1,5 @@
 """`decent merge` on model files as other programs write them."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable

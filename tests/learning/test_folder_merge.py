@@ -1,7 +1,5 @@
 """Merges of folders respect labels, tokens and modules, as the libraries read them."""
 
-from __future__ import annotations
-
 import copy
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Frozen weights are recognised as quantised, and as unchanged, whatever their bits are."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,8 +1,5 @@
 """Optimizers of many workers at once take the very steps of torch.optim, worker by worker."""
 
-from __future__ import annotations
-
-import inspect
 from typing import Any
 
 import numpy as np
@@ -33,7 +30,7 @@ def rules(draw: st.DrawFn) -> tuple[type[Optimizer], dict[str, Any]]:
     else:
         options["betas"] = draw(st.sampled_from([(0.9, 0.999), (0.5, 0.7), (0.0, 0.9)]))
         options["eps"] = draw(st.sampled_from([1e-8, 1e-2]))
-    if kind is Adam and "decoupled_weight_decay" in inspect.signature(Adam).parameters:
+    if kind is Adam:
         options["decoupled_weight_decay"] = draw(st.booleans())
     return kind, options
 

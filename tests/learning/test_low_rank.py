@@ -1,7 +1,5 @@
 """The mean of changes of low rank equals the mean of the matrices."""
 
-from __future__ import annotations
-
 import torch
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Which tensors share memory, for views of every layout."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import product
 

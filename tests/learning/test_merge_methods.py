@@ -1,7 +1,5 @@
 """Files merged by operators that see one tensor of all of them at a time."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

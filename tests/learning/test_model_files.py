@@ -1,7 +1,5 @@
 """Model files are written completely or not at all, and merged tensor by tensor."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

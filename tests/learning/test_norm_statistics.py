@@ -1,7 +1,5 @@
 """Norm statistics are averaged exactly or recomputed, and nothing else changes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import numpy as np

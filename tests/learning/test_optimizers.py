@@ -1,7 +1,5 @@
 """Optimizers of torch by name, and inside the wrappers of other libraries."""
 
-from __future__ import annotations
-
 import copy
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Keys of [optimizer] without a name adjust the optimizer of the task."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """A model and its flat vector share memory, so each shows the changes of the other."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Callable

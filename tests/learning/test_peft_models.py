@@ -1,7 +1,5 @@
 """What a run does if peft cannot save an adapter."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

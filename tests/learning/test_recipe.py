@@ -1,7 +1,5 @@
 """The training recipe of a step, and that an interruption loses nothing of it."""
 
-from __future__ import annotations
-
 import math
 import shutil
 from functools import partial

@@ -1,7 +1,5 @@
 """The result that a worker writes, for every way in which its script can end."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from typing import Any

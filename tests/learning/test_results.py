@@ -1,7 +1,5 @@
 """Several results of a run as files: the one with most workers counts, and none is lost."""
 
-from __future__ import annotations
-
 import multiprocessing
 from pathlib import Path
 

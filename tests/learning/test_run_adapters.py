@@ -1,7 +1,5 @@
 """The merge of a run takes the mean of what adapters change, not of their factors."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

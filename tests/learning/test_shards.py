@@ -1,7 +1,5 @@
 """Shards are disjoint, reproducible and as skewed as asked."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

@@ -1,7 +1,5 @@
 """Sites whose optimizers share their second moments."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from functools import partial

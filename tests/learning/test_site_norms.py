@@ -1,7 +1,5 @@
 """Batch norm at unlike sites gives what it gives on their pooled batches."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Many models in one call: gradients, batches and norm statistics are those of each trainer."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

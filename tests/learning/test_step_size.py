@@ -1,7 +1,5 @@
 """Learning rates are raised during a step only, and only where that is safe."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

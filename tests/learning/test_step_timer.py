@@ -1,7 +1,5 @@
 """A task's least step time keeps workers on one schedule."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tasks by name, their options, and the built-in ones."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A small language model, and how its documents are divided."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

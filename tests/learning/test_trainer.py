@@ -1,7 +1,5 @@
 """The training of one worker is reproducible, and independent of others in the same process."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from itertools import islice

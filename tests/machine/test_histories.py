@@ -6,8 +6,6 @@ is kept, and that a machine which waits says so. The end of each history is chec
 follows from its seed; Hypothesis would take longer to draw it than it takes to run.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from random import Random

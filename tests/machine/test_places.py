@@ -1,7 +1,5 @@
 """Which places a machine with several GPUs takes."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

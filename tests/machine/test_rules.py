@@ -1,7 +1,5 @@
 """The small rules that the state machine is made of."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

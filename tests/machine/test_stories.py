@@ -1,7 +1,5 @@
 """Single histories in virtual time, with what the user sees in each."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

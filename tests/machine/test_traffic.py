@@ -1,7 +1,5 @@
 """Statuses take little of an uplink, and still arrive complete and in time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import patch

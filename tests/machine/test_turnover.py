@@ -1,7 +1,5 @@
 """Test that a run's messages and connections do not grow as machines are replaced."""
 
-from __future__ import annotations
-
 import pytest
 
 from decent.files.machines import MembershipRecord

@@ -6,8 +6,6 @@ Mirrors, connections, encryption and the servers' answers are the real ones. Thr
 workers are stand-ins. The count includes the headers of ZeroMQ, TCP, IP and Ethernet.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

@@ -6,8 +6,6 @@ The launchers are those of `traffic`. A newcomer also has the real state machine
 It meets the others at one of them, or at a server that stays, as a relay does.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Servers, folders and workers are stand-ins. The workers know the truth that mach
 estimate: how many steps of training each model has had. `World` checks the invariants with that.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple

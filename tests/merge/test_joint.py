@@ -1,7 +1,5 @@
 """Operators that need all models at once: against their formulas, and under attack."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

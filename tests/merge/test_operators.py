@@ -1,7 +1,5 @@
 """Operators by name, and the weighted mean on numpy and torch arrays."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Write notebooks with Jupyter's library, and run them in a real kernel."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Notebooks are read as Jupyter reads them, and only their code is compared and sent."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """decent in a cell of a real kernel prints plain lines, asks nothing, and leaves plots alone."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Workers run a notebook as a real kernel does."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """FAKES of what launcher and simulation hand over: the shapes are theirs, the figures made up."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

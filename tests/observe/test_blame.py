@@ -1,7 +1,5 @@
 """An error is said once, and the network is blamed only if nothing else explains a bad run."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

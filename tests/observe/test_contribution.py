@@ -1,7 +1,5 @@
 """The share of a worker's steps whose effect has reached other workers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

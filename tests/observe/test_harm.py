@@ -1,7 +1,5 @@
 """A machine whose data spoil the model is named, and no honest one is."""
 
-from __future__ import annotations
-
 import math
 from io import StringIO
 from itertools import count

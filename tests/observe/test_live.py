@@ -1,7 +1,5 @@
 """The progress of a run: plain lines without a terminal, and a table with one."""
 
-from __future__ import annotations
-
 import io
 import sys
 

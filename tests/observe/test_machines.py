@@ -1,7 +1,5 @@
 """Every machine shows all machines of its run."""
 
-from __future__ import annotations
-
 import re
 from io import StringIO
 from itertools import count

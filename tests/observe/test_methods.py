@@ -1,7 +1,5 @@
 """How the first line and the summary of a run show a named method."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Names that users choose are shown as they were written, and a display never ends a run."""
 
-from __future__ import annotations
-
 import ast
 import json
 from html import escape

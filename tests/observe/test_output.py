@@ -1,7 +1,5 @@
 """The output of workers is shown in the terminal during a run."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 

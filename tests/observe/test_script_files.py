@@ -1,7 +1,5 @@
 """The summary lists the files that a script has written, however it wrote them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the warning that unreachable workers may have merged a second model."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Models are compared only at the same step and on the same data."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

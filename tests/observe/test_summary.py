@@ -1,7 +1,5 @@
 """The summary of a run: its content, and that it is always valid JSON."""
 
-from __future__ import annotations
-
 import json
 import math
 from typing import Any

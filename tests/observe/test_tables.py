@@ -1,7 +1,5 @@
 """The final table is readable at any width, and faults are described."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

@@ -4,8 +4,6 @@ What a resumption says of an unfinished one is in `launcher/test_tampering.py`; 
 has the table of both.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

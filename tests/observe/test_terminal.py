@@ -1,7 +1,5 @@
 """A script's output looks as it does alone. tmux says what a terminal makes of it."""
 
-from __future__ import annotations
-
 import cProfile
 import re
 from pathlib import Path

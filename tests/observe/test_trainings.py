@@ -1,7 +1,5 @@
 """The progress of networks that are trained a few at a time."""
 
-from __future__ import annotations
-
 import io
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """The command that merges the saved models of workers if the run did not merge them."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every way in which a worker can end, and whether the run counts as a success."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

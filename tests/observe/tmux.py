@@ -1,7 +1,5 @@
 """A real terminal of 80 columns, to type commands into and to read."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Sites correct drift by themselves where that helps, and only there."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

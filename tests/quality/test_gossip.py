@@ -1,7 +1,5 @@
 """Gossip in one bit trains as well as the default. Both are computed afresh, in virtual time."""
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 import pytest

@@ -1,7 +1,5 @@
 """The default reaches its expected losses, computed afresh, and planted faults spoil them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

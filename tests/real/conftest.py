@@ -4,8 +4,6 @@ They use the default way to average and the default time-outs, unless their subj
 fault happens at a step, and what a test asserts holds at any timing, also on a busy machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -7,8 +7,6 @@ by what its worker has sent since the lesson began.
 Scripts wait for each other by *marks*, which are files next to this module. They train meanwhile.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -4,8 +4,6 @@ Runs from this process share one fork server, so each takes a second or two. A c
 torch again.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

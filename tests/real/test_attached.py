@@ -1,7 +1,5 @@
 """A plain loop that knows nothing of decent does what it does alone. tests/attached has more."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from attached.compare import Comparison

@@ -1,7 +1,5 @@
 """`decent launch` as a user starts it, interrupts it, and resumes it."""
 
-from __future__ import annotations
-
 import pytest
 from cli.conftest import decent
 

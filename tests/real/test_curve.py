@@ -1,7 +1,5 @@
 """Real processes that train a task write its curve, at no cost in the summary."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

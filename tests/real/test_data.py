@@ -1,7 +1,5 @@
 """Workers of unequal speed end together, and read each sample once in each epoch."""
 
-from __future__ import annotations
-
 import signal
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """A fault of one worker ends that worker only. The others learn on, are merged, and name it."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

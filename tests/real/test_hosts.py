@@ -5,8 +5,6 @@ does not recognise that form as this machine, so it treats the workers as it doe
 it needs a token, encrypts, and chooses the limits of a network.
 """
 
-from __future__ import annotations
-
 import pytest
 import torch
 from cli.conftest import decent

@@ -1,7 +1,5 @@
 """An invited run: `decent launch --invite` and `decent join` as commands, with a relay."""
 
-from __future__ import annotations
-
 import signal
 from contextlib import ExitStack, closing
 

@@ -1,7 +1,5 @@
 """Marked values in a private site's files, arguments, paths and errors reach no other site."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import closing

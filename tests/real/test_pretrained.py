@@ -1,7 +1,5 @@
 """A script that knows nothing of decent fine-tunes a real pretrained model with a Trainer."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

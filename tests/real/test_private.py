@@ -1,7 +1,5 @@
 """Runs of sites: what is refused before the first step, and what a healthy one says."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

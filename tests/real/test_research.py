@@ -1,7 +1,5 @@
 """A researcher's own objects, in simulations and between real processes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from itertools import count

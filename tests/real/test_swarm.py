@@ -1,7 +1,5 @@
 """Gossip between more real workers than are neighbours, which die, come and go."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from pathlib import Path

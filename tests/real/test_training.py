@@ -1,7 +1,5 @@
 """Runs in which nothing fails: each way to average, and what a script can do with its `Gossip`."""
 
-from __future__ import annotations
-
 import os
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The committed sweeps can be read, and their own methods do what their papers prove."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The pages name only commands that `python -m experiments` has."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

@@ -1,7 +1,5 @@
 """What experiments on convex functions share: slopes and costs of curves, and DADAO as designed."""
 
-from __future__ import annotations
-
 import math
 
 import convex

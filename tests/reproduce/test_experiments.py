@@ -1,7 +1,5 @@
 """Every experiment is complete: description, settings, expectations, and the results it shows."""
 
-from __future__ import annotations
-
 import json
 import re
 import runpy

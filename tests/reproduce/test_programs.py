@@ -1,7 +1,5 @@
 """The suite of real programs observes and judges runs correctly. No program is installed here."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A kept result is used again only by the code that has produced it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

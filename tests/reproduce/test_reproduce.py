@@ -1,7 +1,5 @@
 """`python -m experiments reproduce` on a tiny experiment: what it writes, and what it refuses."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The comparison with torchft, hivemind and DDP counts fairly, and shows what it has stored."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The experiment on sites splits its data as it says, is fair to its rivals, and hides no loss."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The manual shows the tables that the benchmark `worth` has measured."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -4,8 +4,6 @@ A new interpreter takes ten times as long, and these tests start a hundred. A wo
 communicator too, but pytest has threads, so it must not be the one that is copied.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

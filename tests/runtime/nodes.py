@@ -4,8 +4,6 @@ A `Node` is one worker: shared memory, a communicator, and the channel to it. St
 without an optimizer, so exchanges become due, and only exchanges change the state.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """A training script in this process, and a peer that exchanges with it all the time."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

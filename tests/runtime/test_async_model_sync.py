@@ -1,7 +1,5 @@
 """A model on a device, with copies that take as long as the test wants."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import contextmanager, nullcontext
 from itertools import count

@@ -1,7 +1,5 @@
 """During long work the communicator still handles heartbeats, and it updates what drifts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

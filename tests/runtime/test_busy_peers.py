@@ -1,7 +1,5 @@
 """A silent peer whose process runs on this machine is busy, and not dead. Time is virtual."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

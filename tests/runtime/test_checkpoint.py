@@ -1,7 +1,5 @@
 """Checkpoint files, and training that resumes exactly where it was interrupted."""
 
-from __future__ import annotations
-
 import enum
 import json
 import random

@@ -1,7 +1,5 @@
 """Stored states keep their types, order and values, also those of all schedulers of torch."""
 
-from __future__ import annotations
-
 import io
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable

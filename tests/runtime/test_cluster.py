@@ -1,7 +1,5 @@
 """Several real communicators over real sockets: conservation, refusals and failures."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess
@@ -363,7 +361,7 @@ def gone(pid: int) -> bool:
     """Return whether a process has ended. It may be a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
 
 

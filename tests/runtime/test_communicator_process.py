@@ -1,7 +1,5 @@
 """The training process's side of the channel to its communicator, without a communicator."""
 
-from __future__ import annotations
-
 import socket
 import time
 from multiprocessing.connection import Connection

@@ -1,7 +1,5 @@
 """Variables at the top of a script configure `torch.compile` as they do without decent."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -3,8 +3,6 @@
 It says nothing about the time that a real GPU takes.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable, Iterator

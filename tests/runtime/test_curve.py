@@ -1,7 +1,5 @@
 """The curve of a real run, with workers as threads that take their means in memory."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

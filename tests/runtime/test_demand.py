@@ -3,8 +3,6 @@
 The models are torch modules with a memory of their own, as in a real run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Dense updates on their way between two torch models, and the measurement of their costs."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

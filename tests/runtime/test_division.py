@@ -1,7 +1,5 @@
 """The passes of workers over a loader whose samples are leased."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections import Counter

@@ -1,7 +1,5 @@
 """Real communicators that encrypt, with keys in files or keys that they make."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path

@@ -1,8 +1,6 @@
 """How a script ends: leaving the `with` block merges, and a worker that never merges saves its own
 model in the run folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The launcher quotes what has ended a script, whatever the script prints afterwards."""
 
-from __future__ import annotations
-
 import signal
 from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path

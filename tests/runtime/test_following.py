@@ -1,7 +1,5 @@
 """Schedulers follow the run's step: they have the rates of one that has advanced as often."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Copies of a process: what they inherit, how they end, and communicators that run in them."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`Gossip` in a script that was not launched by decent: alone, or in a process group."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import subprocess

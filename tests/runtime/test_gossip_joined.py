@@ -1,7 +1,5 @@
 """`Gossip` with real communicators: two workers train in two threads of this process."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

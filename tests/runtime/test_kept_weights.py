@@ -1,7 +1,5 @@
 """A step does not undo the peers' changes, wherever its optimizer keeps a copy of the weights."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Workers that the launcher has reported as "not started", and that start nevertheless."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Epochs that are divided by speed: every sample is used, and twice only if its worker has died."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections import Counter

@@ -1,7 +1,5 @@
 """A worker keeps sockets only for the relays and peers that it has now."""
 
-from __future__ import annotations
-
 import socket
 import time
 from contextlib import ExitStack, closing

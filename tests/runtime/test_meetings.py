@@ -1,7 +1,5 @@
 """How long a script waits for a slow flush before it gets the common model, in virtual time."""
 
-from __future__ import annotations
-
 import math
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """How the arguments of a script's `Gossip` change the method of its run."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Which metrics a script may report, and which of them are written."""
 
-from __future__ import annotations
-
 import json
 import math
 import sys

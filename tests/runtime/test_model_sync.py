@@ -1,7 +1,5 @@
 """Model and vector take over each other's changes between two local steps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """What Gossip observes of the optimizers in its process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

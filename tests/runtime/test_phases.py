@@ -1,7 +1,5 @@
 """Between two trainings of a script, a worker waits as long as the others are alive."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

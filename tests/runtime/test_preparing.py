@@ -1,7 +1,5 @@
 """`decent.first` in one process, without a run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The fork server of a program that has started it before it knew whether it needs it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Loaders and streams continue after a restart where training stopped."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

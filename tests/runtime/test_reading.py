@@ -1,7 +1,5 @@
 """Detect workers that read the same data."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Machines without a common folder find each other at a rendezvous server."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

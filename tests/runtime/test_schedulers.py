@@ -1,7 +1,5 @@
 """A worker that joins late has the learning rate of the others."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from tempfile import TemporaryDirectory
 

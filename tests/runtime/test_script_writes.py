@@ -1,8 +1,6 @@
 """What a script writes stays as written: it is reported to the communicator, and it comes after the
 corrections of peers. On the CPU, and on the path of GPUs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 

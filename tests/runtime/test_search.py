@@ -1,7 +1,5 @@
 """Two workers look for a way to each other, in virtual time."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import dataclass
 

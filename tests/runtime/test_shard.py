@@ -1,7 +1,5 @@
 """The `World` of a process, and its share of a data set."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import sys

@@ -1,7 +1,5 @@
 """The shared memory and its locks, used by two real processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Which signals are one request to stop, and which are two."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A script gets the threads that it has alone, divided among workers; the user's setting wins."""
 
-from __future__ import annotations
-
 import builtins
 import os
 import re

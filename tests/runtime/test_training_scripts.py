@@ -4,8 +4,6 @@ No change of either is lost and the merged model is the mean, or a message says 
 impossible. Without a peer the result equals, to the bit, that of a script without decent.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """A wait without a time limit says what it waits for, and what the user can do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from itertools import count

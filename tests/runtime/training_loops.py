@@ -1,7 +1,5 @@
 """Training scripts in which more than `optimizer.step()` changes the parameters."""
 
-from __future__ import annotations
-
 import copy
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Every schedule follows an intensity, and so does the momentum."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Test the measurements that schedules read, and that the gallery reacts and resumes."""
 
-from __future__ import annotations
-
 import inspect
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The contacts of each schedule, of a user's own schedule, and of invalid ones."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import Counter

@@ -5,8 +5,6 @@ and z̃_i come to rest around
 z_∞ = (α̃z̄ + αz̃̄)/(α + α̃), and x at the solution of Σ_i ∇f_i(x) = −n·z_∞.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

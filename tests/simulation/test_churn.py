@@ -1,7 +1,5 @@
 """`decent simulate --churn` replays a trace of machines that join and are lost."""
 
-from __future__ import annotations
-
 import csv
 import json
 import warnings

@@ -3,8 +3,6 @@
 Eight workers on a ring train on digits, send about 40 models each, and merge once.
 """
 
-from __future__ import annotations
-
 import statistics
 
 import pytest

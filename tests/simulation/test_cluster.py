@@ -1,7 +1,5 @@
 """Virtual time: runs with equal seeds are equal to the bit; the effects of faults."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

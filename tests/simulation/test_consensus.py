@@ -5,8 +5,6 @@ from the mean has an exact slope over the time that is fitted, which follows fro
 the second moments. In the long run the slope tends to its right-most eigenvalue, 0.198551.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

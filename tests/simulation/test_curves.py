@@ -1,7 +1,5 @@
 """All simulators record the same curve, and measuring it does not change the training."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Simulations with the default averaging, means over all workers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

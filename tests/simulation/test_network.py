@@ -1,7 +1,5 @@
 """The modelled network: arrival times, losses and duplicates."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """One configuration means one algorithm, on a user's own data and graph."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

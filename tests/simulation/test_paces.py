@@ -1,7 +1,5 @@
 """The expected duration of a step is the configured one, whatever the spread over workers."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

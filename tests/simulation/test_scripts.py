@@ -1,7 +1,5 @@
 """An unchanged script is simulated by real processes, behind modelled links."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

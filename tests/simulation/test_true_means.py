@@ -1,7 +1,5 @@
 """The summary of a method whose steps do not wait gives the true number of its means."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """No setting is ignored in silence: with each method, a key acts, or is refused, or is named."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections import defaultdict

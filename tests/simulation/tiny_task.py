@@ -1,7 +1,5 @@
 """A task with every kind of buffer, and two methods of a user, for runs that take milliseconds."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Plays the stories of one seed, or of a range of seeds."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections import Counter

@@ -13,8 +13,6 @@ at once, and in the other once it has lasted, and a shorter one may or may not. 
 between them.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence

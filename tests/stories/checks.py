@@ -1,7 +1,5 @@
 """What has to hold in every story, and how a story that fails is shortened."""
 
-from __future__ import annotations
-
 import traceback
 from collections import defaultdict
 from collections.abc import Iterator

@@ -5,8 +5,6 @@
 The directions of the stories show whose steps a model holds. This shows whether that is any good.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import patch
 

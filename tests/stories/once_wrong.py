@@ -1,7 +1,5 @@
 """Drawn stories that once ended wrong. They are written out, so that `draw` may change."""
 
-from __future__ import annotations
-
 from tests.stories.story import Event, Story
 
 ONCE_WRONG = (

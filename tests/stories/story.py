@@ -1,7 +1,5 @@
 """Draws a story from a seed: a run, its links, and what happens to its machines."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Every rule of `checks` holds in the first drawn stories, and in those that once ended wrong."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Literal

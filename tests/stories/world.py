@@ -4,8 +4,6 @@ Each step adds about `STEP` to every value, so the mean of a model counts the st
 It also moves the model in a direction that only its worker has, which shows whose steps they were.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field, replace
 from functools import cache, partial

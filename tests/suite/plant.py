@@ -6,8 +6,6 @@
 The tests have to pass without a fault. The exit code is 1 if a fault is missed.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

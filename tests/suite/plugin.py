@@ -1,7 +1,5 @@
 """The hooks of pytest that choose and order the tests, and judge those that are skipped."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 import pytest

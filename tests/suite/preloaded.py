@@ -4,8 +4,6 @@ Each of their processes would spend most of its time on imports. Tests without t
 real/test_pretrained.py, cover frameworks that the script imports itself.
 """
 
-from __future__ import annotations
-
 from multiprocessing import forkserver
 
 import pytest

@@ -1,7 +1,5 @@
 """The known reasons to skip a test. With `--strict-skips`, as in CI, any other skip fails."""
 
-from __future__ import annotations
-
 import re
 
 KNOWN_REASONS = {

@@ -1,7 +1,5 @@
 """CI leaves out just the long tests, accepts no unknown skip, and its faults can be planted."""
 
-from __future__ import annotations
-
 import pytest
 
 from suite import plugin

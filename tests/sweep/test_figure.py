@@ -1,7 +1,5 @@
 """Figures of ordinary run folders, and the axes and legends of the HTML report."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections import Counter

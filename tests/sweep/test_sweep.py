@@ -1,7 +1,5 @@
 """Sweeps of tiny runs: what is chosen, what is reused, and how they end."""
 
-from __future__ import annotations
-
 import csv
 import json
 import signal

@@ -3,8 +3,6 @@
 Training still happens on the processor.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Run the command line as a user of some operating system would."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

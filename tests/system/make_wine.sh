@@ -26,12 +26,12 @@ make_prefix() {
 make_prefix >prefix.log 2>&1 </dev/null &
 
 micromamba create -q -y -p "$PWD/cpython" --platform win-64 --override-channels -c conda-forge \
-    python=3.11
+    python=3.14
 
 # pip evaluates conditions as on Linux, and would add CUDA to torch. So torch is installed apart.
 install() {
     "$python" -m pip install -q --no-compile --upgrade --target site --only-binary :all: \
-        --platform win_amd64 --python-version 3.11 -c "$project/constraints.txt" "$@"
+        --platform win_amd64 --python-version 3.14 -c "$project/constraints.txt" "$@"
 }
 "$python" - "$project/pyproject.toml" >requirements.txt <<'END'
 import sys, tomllib

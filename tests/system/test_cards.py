@@ -1,7 +1,5 @@
 """Which GPUs a worker sees. A stand-in for nvidia-smi lists them."""
 
-from __future__ import annotations
-
 import os
 import re
 import warnings

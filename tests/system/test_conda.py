@@ -1,7 +1,5 @@
 """The Python of conda is built for an old C library, and so lacks some functions of Linux."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Paths of Windows in settings, and in commands that are printed."""
 
-from __future__ import annotations
-
 import pytest
 
 from decent.inputs.trust import is_import_path

@@ -3,8 +3,6 @@
 Each test also checks that no process is left behind.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Linux in Windows is told when other machines cannot reach it."""
 
-from __future__ import annotations
-
 import platform
 from pathlib import Path
 

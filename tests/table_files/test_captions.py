@@ -1,7 +1,5 @@
 """Tables of captions and labels are read as they were meant, or the cause is named."""
 
-from __future__ import annotations
-
 import pandas as pd
 import pytest
 

@@ -1,7 +1,5 @@
 """Lists of hosts are parsed as they were meant, or the cause is named. No host is contacted."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pandas as pd

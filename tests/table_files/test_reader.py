@@ -1,7 +1,5 @@
 """The reader of tables returns what the csv module and pandas wrote, and names what is odd."""
 
-from __future__ import annotations
-
 import csv
 import io
 from collections.abc import Iterator

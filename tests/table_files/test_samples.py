@@ -1,7 +1,5 @@
 """Files of samples for `ridge` and `logistic` are read as they were meant, or the cell is named."""
 
-from __future__ import annotations
-
 import bz2
 import csv
 import gzip

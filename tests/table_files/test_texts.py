@@ -1,7 +1,5 @@
 """Tables of texts for fine-tuning give the samples that were meant, or the cause is named."""
 
-from __future__ import annotations
-
 import json
 import warnings
 from pathlib import Path

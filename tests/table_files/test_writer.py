@@ -1,7 +1,5 @@
 """The CSV files that decent writes have no formulas, and their numbers stay numbers."""
 
-from __future__ import annotations
-
 import csv
 from pathlib import Path
 

@@ -1,8 +1,6 @@
 """Real network namespaces, if this process may create them. A round trip is never faster than the
 links allow, but may be slower on a busy machine."""
 
-from __future__ import annotations
-
 import fcntl
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """What links do to packets, and links as text. Times are virtual."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import networkx as nx

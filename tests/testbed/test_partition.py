@@ -1,7 +1,5 @@
 """A run survives a partition into two halves, over a real network stack."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

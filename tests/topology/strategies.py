@@ -1,7 +1,5 @@
 """Hypothesis strategies for topologies with names, addresses, links and the like."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import strategies as st

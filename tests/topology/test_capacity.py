@@ -1,7 +1,5 @@
 """How long exchanges take on links that several edges share: the relay's and those of workers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import compress
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Families: compared with networkx; random ones are seeded and connected; errors."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import networkx as nx

@@ -1,7 +1,5 @@
 """Maps, sparse matrices, counted edge lists and latencies, as their own libraries write them."""
 
-from __future__ import annotations
-
 import json
 import warnings
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Files: topologies are read as they were written, in all three formats; errors name the fault."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

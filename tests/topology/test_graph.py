@@ -1,7 +1,5 @@
 """`Topology`: invalid graphs are refused; rates and neighbours."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

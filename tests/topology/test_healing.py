@@ -1,7 +1,5 @@
 """A healing graph stays connected, keeps its degree, and changes few edges at a time."""
 
-from __future__ import annotations
-
 import networkx as nx
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Graphs and files that are too large are refused before the work, and reading is linear."""
 
-from __future__ import annotations
-
 import cProfile
 import math
 import os

@@ -1,7 +1,5 @@
 """Optimal rates: an independent table, a closed form, and never worse than equal rates."""
 
-from __future__ import annotations
-
 import json
 import math
 import sys

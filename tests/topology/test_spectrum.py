@@ -1,7 +1,5 @@
 """χ₁, χ₂ and the Laplacian: an independent table, and properties on random graphs."""
 
-from __future__ import annotations
-
 import json
 import math
 import tracemalloc

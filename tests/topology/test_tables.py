@@ -1,7 +1,5 @@
 """Edge lists and matrices, as networkx, numpy, pandas and spreadsheets write them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from itertools import permutations, product

@@ -1,7 +1,5 @@
 """Topologies that change with time: rounds are doubly stochastic, and the same in any order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import combinations
 from typing import Any

@@ -4,8 +4,6 @@ A type that one of these contains is found by itself. A new kind of request, doc
 file has to be added here.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """CURVE between two workers over loopback: which keys are accepted, and the errors for others."""
 
-from __future__ import annotations
-
 import math
 import socket
 import threading

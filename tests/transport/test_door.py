@@ -1,7 +1,5 @@
 """A newcomer gets the code only if a person agrees, and nobody else can read it."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor

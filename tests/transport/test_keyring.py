@@ -1,7 +1,5 @@
 """After a removal, only the machines that stay get the run's new key."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Keys as text and in files: what is written reads back, and nothing else does."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

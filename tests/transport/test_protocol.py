@@ -1,7 +1,5 @@
 """The page about the protocol suffices to write a peer: its example works with ours."""
 
-from __future__ import annotations
-
 import runpy
 import time
 from pathlib import Path

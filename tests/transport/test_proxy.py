@@ -1,7 +1,5 @@
 """Two workers with a proxy between them, which neither notices, even if one restarts."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The relay: two workers that only it can reach, strangers, and its own end."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

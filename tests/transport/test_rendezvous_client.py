@@ -1,7 +1,5 @@
 """A request to a rendezvous server ends in time, whatever the server does."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

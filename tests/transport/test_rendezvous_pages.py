@@ -1,7 +1,5 @@
 """The rendezvous server of a large run does not fill its uplink with repeated answers."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from decent.transport.rendezvous_server import (

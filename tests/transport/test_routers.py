@@ -1,8 +1,6 @@
 """Routers that depart from the usual answers of UPnP. They are objects here, and nothing is sent;
 tests/launcher/test_port_mapping.py has a real one."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from functools import partial
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Payloads through shared memory arrive unchanged or not at all, and leave nothing behind."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess
@@ -17,6 +15,7 @@ import pytest
 from decent.files import copies
 from decent.files.writing import write_json
 from decent.runtime.shared.endpoints import Endpoints
+from decent.system.memory import create_shared_memory
 from decent.transport.shared import (
     Arena,
     ArenaLocation,
@@ -136,7 +135,7 @@ def test_arena_locations_with_invalid_fields(tmp_path: Path) -> None:
 
 
 def test_live_parameters_are_read_in_place() -> None:
-    board = os.memfd_create("board")
+    board = create_shared_memory(0)
     os.ftruncate(board, 4096)
     made = Arena(64, 2, ValuesLocation(board, 96, 400))
     assert made.location is not None
@@ -210,7 +209,7 @@ def through_memory(one: SharedPayloads, seq: int, times: int = 1) -> bool:
 @pytest.mark.parametrize("looks", [False, True])
 def test_a_peer_that_cannot_read_our_memory_rarely_has_to_try(looks: bool) -> None:
     """With `looks` it should read our live parameters, otherwise payloads."""
-    board = os.memfd_create("board")
+    board = create_shared_memory(0)
     os.ftruncate(board, 64)
     one, _ = pair(ValuesLocation(board, 0, 64))
     tried = 0

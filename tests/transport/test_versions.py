@@ -1,7 +1,5 @@
 """A schema of what is sent cannot change unless the protocol's version does."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from pathlib import Path
 from typing import Annotated, Any, Literal

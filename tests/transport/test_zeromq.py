@@ -1,7 +1,5 @@
 """Frames between two workers over loopback: one listens, the other dials."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -4,8 +4,6 @@
 the examples are the same each time, and the first that fails is shown.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, replace
 from typing import Any

@@ -5,8 +5,6 @@
 prints how their runs compare with the best fixed division, and with the fastest machine alone.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import sys

@@ -1,7 +1,5 @@
 """Shared parts of the audit's tests: a path of 3 workers, every dynamics, and ledgers as JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Real workers with random steps on modelled links, in virtual time. A step takes a second."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Gossiping workers in virtual time that divide each batch, as those of an unchanged script do."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """A worker without peers fails: at the start, at the merge, and after a long sleep."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The ledgers of a cluster balance under all faults; chunks mixed by one end only are listed."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The bandwidth limit of a worker holds, and everything still works."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from typing import Any

@@ -1,7 +1,5 @@
 """Large runs send their changes through collectors, in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Checkpoints of all workers are consistent, with any faults and at any time."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """Clipping limits what one peer can do to another."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Local time is never ahead of the step and never runs backwards; the meter finds the rate."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Both ends decode a chunk to the same values."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A user's compressor may ask for matrices and a generator, and is named if it does harm."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Any
 

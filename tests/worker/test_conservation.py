@@ -1,7 +1,5 @@
 """An exchange does not change Σ_i state_i, for any system and with any faults."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Continuous means in virtual time: all workers have one common model, whatever goes wrong."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import replace

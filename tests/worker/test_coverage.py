@@ -1,7 +1,5 @@
 """The count of samples that were left out, next to a table of all samples."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

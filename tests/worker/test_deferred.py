@@ -1,7 +1,5 @@
 """Some work waits for the optimizer, and other work does not."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

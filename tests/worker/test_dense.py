@@ -1,7 +1,5 @@
 """The dense code: its compiled loops next to plain numpy, and workers that use it."""
 
-from __future__ import annotations
-
 import math
 from contextlib import closing
 from dataclasses import replace

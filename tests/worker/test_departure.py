@@ -1,7 +1,5 @@
 """A worker that leaves on purpose takes little of what it has learned with it."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

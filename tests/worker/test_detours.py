@@ -1,7 +1,5 @@
 """The merge leaves out no worker that is heard by some path."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

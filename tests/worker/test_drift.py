@@ -1,7 +1,5 @@
 """Workers whose data oppose each other, in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """No method repeats what is only queued, and a merge spares the link between two sites."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

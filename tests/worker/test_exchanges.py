@@ -1,7 +1,5 @@
 """Exchanges, greetings and restarts, with every message delivered by the test."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The code for slow links: low-rank factors, when they are chosen, and the coarse merge."""
 
-from __future__ import annotations
-
 import math
 import zlib
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Gossip in one bit keeps the sum, brings the models together, and repairs its edges."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A worker holds its own part of an update, so that a slow link does not set it back."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The projections of a state onto a few random directions, and how steps change them."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

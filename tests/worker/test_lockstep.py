@@ -1,7 +1,5 @@
 """Sites with private data keep in step, weigh by their samples, and wait for a missing one."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Means over all workers during a run: no worker waits for them, and nothing is lost."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

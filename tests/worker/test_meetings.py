@@ -1,7 +1,5 @@
 """A meeting gives all workers the mean of their models, and changes none of them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Every worker knows the members, the default graph heals, and a run can grow."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import networkx as nx

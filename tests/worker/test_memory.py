@@ -1,7 +1,5 @@
 """Meetings and the merge work in memory that the driver lends, and need no copy of the model."""
 
-from __future__ import annotations
-
 import tracemalloc
 from dataclasses import replace
 

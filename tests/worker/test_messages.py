@@ -1,7 +1,5 @@
 """The wire format: valid messages are decoded unchanged, and malformed ones are refused."""
 
-from __future__ import annotations
-
 from typing import Any, get_type_hints
 
 import msgpack

@@ -1,7 +1,5 @@
 """The corrections of Adam and clipping count as many workers as the links mix in time."""
 
-from __future__ import annotations
-
 import pytest
 
 from decent.worker.methods.mixing_meter import MixingMeter

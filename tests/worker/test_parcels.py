@@ -1,7 +1,5 @@
 """Parcels arrive whole and in order on bad links, in bounded memory, or the worker fails."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from random import Random

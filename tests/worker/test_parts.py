@@ -1,7 +1,5 @@
 """The parts that workers choose, on generated machines in virtual time."""
 
-from __future__ import annotations
-
 import math
 from itertools import product
 

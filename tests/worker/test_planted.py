@@ -1,7 +1,5 @@
 """The audit finds every fault that a test hides from the ledgers, and reports nothing else."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

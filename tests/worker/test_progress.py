@@ -1,7 +1,5 @@
 """One progress for the run, in virtual time: workers end together, and count by their speed."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 

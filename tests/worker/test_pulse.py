@@ -1,7 +1,5 @@
 """Heartbeats measure the round trip, do not wait behind payloads, and keep a slow edge alive."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

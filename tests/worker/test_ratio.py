@@ -1,7 +1,5 @@
 """DADAO's steps wait for their contacts, but not for ever."""
 
-from __future__ import annotations
-
 from .linked import LinkedRun
 
 DADAO = "dynamics=dadao", "dynamics.mu=1", "dynamics.L=2", "topology.rate=5"

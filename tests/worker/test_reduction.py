@@ -1,7 +1,5 @@
 """The global merge returns the weighted mean of all workers alive, with any losses and deaths."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Only a peer that a worker has dialled and has not met can stop it with a refusal."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

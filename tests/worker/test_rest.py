@@ -1,7 +1,5 @@
 """A merge uses the current x, or its limit under drift alone."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

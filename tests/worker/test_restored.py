@@ -1,7 +1,5 @@
 """Nothing from before a restore reaches the restored model, however late a worker loads it."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Workers that return: after they counted as dead, or after a restart."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

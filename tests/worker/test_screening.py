@@ -3,8 +3,6 @@
 Workers minimise ½‖x − 1‖² with noisy gradients, so the error of a model is known.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Which silence counts: not that of a busy machine, and not that of a peer which has finished."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

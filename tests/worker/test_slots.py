@@ -1,7 +1,5 @@
 """Slots in chunks and in the relative basis follow the equations of `System`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

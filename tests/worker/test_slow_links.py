@@ -1,7 +1,5 @@
 """Continuous means on links that limit them: the rate, and what is unsent at the end."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The code of sparse vectors: what is decoded was encoded, in nearly the fewest bits."""
 
-from __future__ import annotations
-
 import contextlib
 import tracemalloc
 

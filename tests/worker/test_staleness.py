@@ -1,7 +1,5 @@
 """Whose steps count when workers come back. Each worker's steps move a value of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

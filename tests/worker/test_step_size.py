@@ -1,7 +1,5 @@
 """The step size grows only as far as the workers' updates are independent of each other."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Steps wait for their exchanges where that is cheap, and never for long."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The window of chunks in flight fills any link, and is not much larger."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

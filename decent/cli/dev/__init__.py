@@ -1,7 +1,5 @@
 """`decent dev`: commands that inject faults into a run, and repeat a recorded one."""
 
-from __future__ import annotations
-
 import click
 
 from decent.cli.dev.chaos import chaos

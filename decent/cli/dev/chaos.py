@@ -1,7 +1,5 @@
 """`decent dev chaos`: train with real processes under injected faults, then audit the run."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from pathlib import Path

@@ -138,10 +138,10 @@ def network_statistics(
 # training
 
 
-def _training_command(short_help: str, *more: Any) -> Callable[[options.Command], click.Command]:
+def _training_command(short_help: str, *more: Any) -> Callable[[Callable[..., Any]], click.Command]:
     """Return a decorator for a command that trains modules of an ensemble."""
 
-    def add(function: options.Command) -> click.Command:
+    def add(function: Callable[..., Any]) -> click.Command:
         folder = click.argument("folder", type=FILE, metavar="DIR")
         again = click.option(
             "--again", is_flag=True, help="Train again from the start, also what is trained."

@@ -1,7 +1,5 @@
 """`decent experts serve`: serve experts to other machines."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

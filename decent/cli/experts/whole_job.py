@@ -1,7 +1,5 @@
 """The parts of `decent experts run` that no other command has."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Sequence
 from pathlib import Path

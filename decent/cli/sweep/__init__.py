@@ -1,7 +1,5 @@
 """`decent sweep`: simulate several methods, cases and seeds, and draw their figure."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

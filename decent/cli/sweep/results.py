@@ -1,7 +1,5 @@
 """Print the table of a sweep that has ended, and write its default figure and its CSV file."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean, stdev

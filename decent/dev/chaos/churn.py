@@ -1,7 +1,5 @@
 """Kill and start real workers as a trace of machines says, compressed into the run's duration."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

@@ -11,8 +11,6 @@ survive, connected with each other. And only one worker makes huge updates, so t
 what is normal.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, replace

@@ -3,8 +3,6 @@
 There is no socket and no clock here: messages and times are passed in.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import Counter

@@ -13,8 +13,6 @@ of the run, as in traces, and the step at which it has begun. A fault that affec
 because those concerned have already ended, has `missed`.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import signal

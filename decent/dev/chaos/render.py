@@ -1,8 +1,6 @@
 """Render the result of a run under faults for the terminal: the faults, and whether the run has
 survived them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -8,8 +8,6 @@ Every wait has a limit: a training worker has to make a step now and then, a mer
 progress, and the whole run has to end.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable

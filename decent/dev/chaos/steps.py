@@ -5,8 +5,6 @@ The injector begins the faults of that step, and answers with the `StepCorruptio
 has to do to itself. Both are datagrams on the loopback interface; the port is in the run folder.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable
@@ -56,7 +54,7 @@ class StepListener:
         try:
             data, sender = self._socket.recvfrom(MAX_BYTES)
             step = msgspec.json.decode(data, type=StepNotice)
-        except (TimeoutError, msgspec.DecodeError):
+        except TimeoutError, msgspec.DecodeError:
             return
         self._socket.sendto(msgspec.json.encode(on_step(step)), sender)
 

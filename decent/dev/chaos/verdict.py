@@ -12,8 +12,6 @@ A chunk that was in flight when a worker died may be mixed at the other end only
 Neither is a worker whose restart came after the others had finished.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

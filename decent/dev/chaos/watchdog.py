@@ -1,7 +1,5 @@
 """Detect that a run hangs, and say what its workers were doing."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -6,8 +6,6 @@ What the files mean is found out by `layout`. The images are read one after the 
 them together may be larger than the memory.
 """
 
-from __future__ import annotations
-
 import tarfile
 import zipfile
 from collections.abc import Callable, Iterable, Iterator, Sequence

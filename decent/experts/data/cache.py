@@ -9,8 +9,6 @@ stopped. Rows of other data or of another encoder are computed again by `compute
 by `read_rows`.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import shutil
@@ -18,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -32,8 +30,8 @@ from decent.experts.data.decoding import Tell
 from decent.files.writing import read_stored, write_stored
 from decent.inputs.numbers import Whole
 
-Rows: TypeAlias = NDArray[np.float32]
-Indices: TypeAlias = NDArray[np.int64]
+type Rows = NDArray[np.float32]
+type Indices = NDArray[np.int64]
 SAVE_S = 5.0
 """interval between saves, and so the work that a crash may cost"""
 LONG_S = 10

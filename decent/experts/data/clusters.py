@@ -22,8 +22,6 @@ scikit-learn is imported only when data are clustered: the import takes seconds,
 only read partitions.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Any
@@ -118,7 +116,7 @@ class _BalancedKMeans:
         self.points = points
         self.mass = mass
         self.experts = experts
-        even = mass.sum() / experts
+        even = float(mass.sum()) / experts
         self.least = max(even / (1 + balance), 1)
         self.most = even * (1 + balance)
 

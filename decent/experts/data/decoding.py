@@ -7,8 +7,6 @@ where it is transparent. Files that cannot be decoded are counted and reported, 
 images come from a folder, from `archives` (zip and tar files) or from `hub`.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import warnings

@@ -5,8 +5,6 @@ Images are taken from the first column of images. Labels are taken from the firs
 labels, or else from a column `label`. Captions are taken from `text`, or a similar column.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

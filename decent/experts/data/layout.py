@@ -9,8 +9,6 @@ Folders are classes if every image is in one. Folders that hold everything, thos
 the names of parts (train, test, validation and the like) are not. Paths use "/".
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 import unicodedata

@@ -4,8 +4,6 @@ them, and as spreadsheets write them.
     {"file_name": "1.jpg", "text": "a red shoe", "label": "shoe"}
 """
 
-from __future__ import annotations
-
 import json
 import posixpath
 import re

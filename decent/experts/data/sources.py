@@ -15,8 +15,6 @@ whole numbers 0, 1, … of any type, and names[i] is the name of label i. Folder
 converted to such an archive, by `images`.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re
@@ -26,7 +24,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -52,7 +50,7 @@ CLASS_NAMES = {
     )
 }
 """for pictures; commands take the classes of built-in data by number"""
-Rows: TypeAlias = "slice | Tensor | NDArray[np.integer[Any]]"
+type Rows = slice | Tensor | NDArray[np.integer[Any]]
 CLASSES = 65_536
 """largest number of classes: networks have a vector for each, even if it has no samples"""
 CHUNK = 4096
@@ -359,7 +357,7 @@ def _is_one_sample_per_file(files: Sequence[Path]) -> bool:
         return False
     try:
         [shape] = {np.load(file, mmap_mode="r").shape for file in (*files[:10], files[-1])}
-    except (OSError, ValueError, EOFError):  # they differ, or reading them will explain the error
+    except OSError, ValueError, EOFError:  # they differ, or reading them will explain the error
         return False
     return len(shape) == 1 or (len(shape) == 3 and shape[0] in CHANNELS and min(shape[1:]) >= 8)
 

@@ -7,8 +7,6 @@ configuration, for each channel if it has them for each channel. A copy is store
 folder, so that samples can be decoded wherever the folder is.
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 import torch

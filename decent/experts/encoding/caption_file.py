@@ -11,8 +11,6 @@ training draws one of them every time. The rows are mapped into memory, never re
 interrupted encoding continues.
 """
 
-from __future__ import annotations
-
 import os
 from array import array
 from contextlib import suppress

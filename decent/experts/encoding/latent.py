@@ -24,8 +24,6 @@ Features [n, d] depend on the sample alone, so that new samples can be assigned 
     "package.module:function" or "path/to/file.py:function"     float32 [m, *S] → [m, d]
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable

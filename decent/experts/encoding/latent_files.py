@@ -8,8 +8,6 @@ With `data.latent = "none"` nothing is written: a latent is then the sample divi
 and is computed when it is needed.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Exported ensembles contain this code, so it needs nothing else of decent.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -8,8 +8,6 @@ A copy of the encoders is stored in the ensemble's folder, to encode the texts t
 drawn for.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import warnings

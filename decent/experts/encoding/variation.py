@@ -4,8 +4,6 @@ Encoding is slow. So if latents are stored, there are also stored versions of th
 has one of them. Otherwise each batch has new versions.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 from torch.nn import functional as F

@@ -14,8 +14,6 @@ does not import them. diffusers copies the code of all such folders to one place
 names end in a digest D of their content.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

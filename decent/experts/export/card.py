@@ -1,7 +1,5 @@
 """The README of an exported pipeline: what it is, how to load it, and how it was trained."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from decent.experts.folder.store import DENSE, ROUTER, STUDENT, Pipeline, expert_name

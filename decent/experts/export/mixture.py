@@ -5,8 +5,6 @@ The velocity is u(x, t, c) = Σ_k w_k(x, t, c) u_k(x, t, c). The weights w come 
 sample first needs it. McAllister et al., arXiv 2501.05450.
 """
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

@@ -5,8 +5,6 @@ OUT/README.md                with the code that draws images
     vae/                     if the latent space is that of an autoencoder
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The README of a student or dense model that is an ordinary model of diffusers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from decent.experts.export.card import ORIGINS, describe_labels

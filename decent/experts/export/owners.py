@@ -7,8 +7,6 @@
 The pipeline's class extends that of the base model by `owners_pipeline.RoutedPipeline`.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -3,8 +3,6 @@
 The experts are loaded from the pipeline's folder at the first call.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import shutil

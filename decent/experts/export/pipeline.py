@@ -4,8 +4,6 @@ If the experts were trained with captions, the pipeline has the encoders of thei
 with the names that they have in other pipelines.
 """
 
-from __future__ import annotations
-
 import inspect
 import shutil
 from collections import defaultdict

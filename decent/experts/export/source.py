@@ -4,8 +4,6 @@ The source is copied unchanged, and only the parts that are needed. So the file 
 does, and can be read on its own. Names must differ between the modules.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import defaultdict

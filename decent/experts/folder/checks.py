@@ -1,7 +1,5 @@
 """Checks of a partition's settings before the slow work starts, and of the result."""
 
-from __future__ import annotations
-
 import warnings
 from pathlib import Path
 from typing import Any

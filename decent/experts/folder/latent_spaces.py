@@ -5,8 +5,6 @@
 "ensemble:PATH"       that of another ensemble, in whose networks training can start
 """
 
-from __future__ import annotations
-
 import warnings
 from pathlib import Path
 

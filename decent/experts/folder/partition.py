@@ -13,8 +13,6 @@ manifest.json is written last, so a folder without it is unfinished. When the sa
 partitioned there again, the results of slow steps are reused.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress

@@ -10,8 +10,6 @@ experts' shares of the data (the strategy "ancestral"). So images of the experts
 these proportions, are samples of the ensemble, and nothing more has to be drawn.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from html import escape

@@ -1,7 +1,5 @@
 """Load an ensemble's stand-alone models: the dense baseline and the distilled student."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from torch import nn

@@ -4,8 +4,6 @@ A command works in DIR/.change/KEY, where it can continue. It touches nothing el
 its result to DIR/.change/ready. If moving those files is interrupted, the next reader finishes it.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

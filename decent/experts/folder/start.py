@@ -6,8 +6,6 @@ channels or captions, and each new class starts as "no class" of the pretrained 
 of an ensemble that start from a pretrained model are equal before training.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

@@ -13,8 +13,6 @@ are written first, so a record never names tensors that do not exist. Expert k i
 the process that trains it.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager

@@ -4,8 +4,6 @@ ssh starts this module with the name of a job. It answers calls of the methods o
 standard input, and ends with that input. Its files are in ~/.decent/experts/JOB.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

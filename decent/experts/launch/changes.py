@@ -5,8 +5,6 @@ joins like one that someone else has trained. The changed ensemble is put togeth
 gets a new router from its experts' samples, before anything is replaced (`staging`).
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager

@@ -6,8 +6,6 @@ gradient, which shortens the mean step, so the learning rate rises. experiments/
 both for eight workers.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from decent.experts.model.records import COMMON

@@ -5,8 +5,6 @@ A network that still waits has the state "waiting" and its number of `steps`, so
 includes it.
 """
 
-from __future__ import annotations
-
 import heapq
 import time
 from collections import deque

@@ -3,8 +3,6 @@
 A training deletes its older checkpoints meanwhile, so the source holds its files open.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterable

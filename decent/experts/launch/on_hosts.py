@@ -4,8 +4,6 @@ The hosts train the common model by gossip, and merge it once. Then each takes o
 other. Its checkpoints are copied to this machine, so another host continues if it is lost.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 import threading

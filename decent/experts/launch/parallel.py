@@ -9,8 +9,6 @@ The status of a training has name, state, device, step, steps and loss, and `wha
 The states are waiting, training, done and failed.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait

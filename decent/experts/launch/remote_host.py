@@ -1,7 +1,5 @@
 """The connection to the `agent` of one host."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys
@@ -57,7 +55,7 @@ class RemoteHost:
             with self._lock:
                 self._calls.send_bytes(msgspec.msgpack.encode([method, arguments]))
                 result, error = msgspec.msgpack.decode(self._answers.recv_bytes())
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise HostLost("its connection has ended") from None
         if error:
             raise HostLost(error)

@@ -6,8 +6,6 @@ concern the network may change: those of sampling, and those of the other kind o
     DIR/training/NAME.json      exists until the training has finished
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -10,8 +10,6 @@ A token that pads the caption is a row of −1. A caption that was left out, whi
 vectors [N, E].
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

@@ -26,8 +26,6 @@ There the loss of a velocity would hide all other times. So the loss is divided 
 this factor (`loss_weight`), and is that of the output, as in the model's own training.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple

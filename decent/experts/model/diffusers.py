@@ -17,8 +17,6 @@ Without captions, they get one learned token and one learned pooled vector for e
     Diffusers.of(DiTTransformer2DModel.from_pretrained(folder), classes=10)
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping, Sequence
 from pathlib import Path

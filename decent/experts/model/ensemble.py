@@ -15,8 +15,6 @@ guided. Guiding each expert and mixing them with a router that ignores the condi
 different field. Ho & Salimans, arXiv 2207.12598.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future

@@ -21,8 +21,6 @@ Everything random is drawn from torch's global generator, on the CPU. Times are 
 *S].
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

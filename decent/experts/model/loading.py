@@ -1,7 +1,5 @@
 """Load diffusers models and pipelines from a folder, the hub or one file, and quantise them."""
 
-from __future__ import annotations
-
 import warnings
 from pathlib import Path
 from typing import Any

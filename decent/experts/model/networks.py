@@ -22,8 +22,6 @@ preconditioning of Karras et al. (arXiv 2206.00364, §5) with σ_data = 1, writt
 Modulation and last layer start at 0: an untrained expert is the best linear one for white data.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -8,8 +8,6 @@ Such a model is in a folder that `save_pretrained` has written, or on the hub un
 The scheduler says what the model predicts.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 from pathlib import Path

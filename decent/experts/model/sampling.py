@@ -25,8 +25,6 @@ trajectory and make the integral unbiased. Grathwohl et al., arXiv 1810.01367; S
 2011.13456.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress

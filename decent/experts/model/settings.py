@@ -11,8 +11,6 @@ anything starts. `decent experts partition` writes the complete
 settings to `settings.toml` in the ensemble's folder, where later commands read them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Any, Literal

@@ -21,8 +21,6 @@ At t = 1 the state says nothing about the cluster, so top_k:1 without a conditio
 the largest one. Prefer nucleus or threshold there, or ancestral, which needs no router at all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """A small convolutional U-Net, with the conditioning and the linear skip of `networks`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 

@@ -8,8 +8,6 @@ An interrupted call leaves complete images, and the next one draws those that ar
 possible because sample i depends only on the seed and on i.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ A picture is a grid of images, as PNG. A .safetensors file contains `x` [N, *S],
 there are any, and the content of the JSON file in its header.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Make the page about samples of an ensemble: which expert drew each, and when."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Mapping
 from typing import Any

@@ -1,8 +1,6 @@
 """Render diffusion experts for the terminal: how the data is divided, what is trained, and how good
 the router and the ensemble are."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any

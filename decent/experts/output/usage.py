@@ -1,7 +1,5 @@
 """Records which expert had the most weight at each time, while an ensemble draws samples."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

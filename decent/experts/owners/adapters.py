@@ -7,8 +7,6 @@
 A folder of diffusers' own training scripts has no card; its README.md may name the base.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import warnings

@@ -1,7 +1,5 @@
 """Wrap a pretrained diffusers pipeline: encode pictures, add noise, denoise and sample."""
 
-from __future__ import annotations
-
 import gc
 import inspect
 import math

@@ -5,8 +5,6 @@ or for each input (Liu et al., arXiv 2402.09353). So it is a LoRA whose outputs,
 multiplied by a *gain*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Generate pictures in batches from a mixture of LoRA experts."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Any, NamedTuple

@@ -10,8 +10,6 @@ if that is interrupted, the next reader completes it.
 Only adapters in safetensors and cards in JSON are read of an owner's folder.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ All get the same pictures, noise and timesteps, so their differences are far mor
 losses themselves.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from functools import partial

@@ -3,8 +3,6 @@
 Under `decent launch`, the workers train one adapter together instead.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ The base layers work on the whole batch. With peft's own forward, each adapter n
 small batch, which took 1.6 times as long as the base for eight of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial

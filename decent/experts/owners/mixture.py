@@ -5,8 +5,6 @@ predictions, weighted by the router, is the prediction for the pictures of all o
 them the base predicts (McAllister et al., arXiv 2501.05450).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

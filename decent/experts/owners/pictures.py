@@ -1,7 +1,5 @@
 """Encode training pictures as latents, in aspect-ratio buckets so that little is cropped."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import dataclass, field

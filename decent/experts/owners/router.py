@@ -3,8 +3,6 @@
 Unlike the routers in `model.networks`, it takes latents of any height and width.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple

@@ -4,8 +4,6 @@ previews/00000250.png    what the adapter draws after 250 steps, always from the
 steps/NAME-250/          the expert as it was then
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

@@ -1,7 +1,5 @@
 """The checkpoint from which an interrupted `decent experts learn` resumes."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -18,8 +18,6 @@ The file of hosts says where the experts are:
                                   # expert's config.json, which contains it
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated

@@ -11,15 +11,13 @@ checked. If no host is left, `ExpertLost` is raised. A host has at most `protoco
 answer at a time; further requests wait here.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Coroutine, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from itertools import count
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import torch
 from torch import Tensor
@@ -51,7 +49,6 @@ RETRY_S = 0.01
 """interval between attempts to send a message that the connection does not take"""
 ABSENT = "does not answer"
 Reply = tuple[ExpertMessage, dict[str, Tensor]]
-Result = TypeVar("Result")
 
 
 class ExpertHost:
@@ -247,7 +244,7 @@ class RemoteExperts(list["RemoteExpert"]):
                 self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
 
-    def start(self, work: Coroutine[Any, Any, Result]) -> Future[Result]:
+    def start[Result](self, work: Coroutine[Any, Any, Result]) -> Future[Result]:
         """Run `work` on the connections' thread."""
         with self._lock:
             if self._closed:

@@ -17,8 +17,6 @@ on its request, so a request can be repeated, also at another host. Nothing is p
 takes no more memory than the frames.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any

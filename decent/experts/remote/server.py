@@ -15,8 +15,6 @@ On loopback nothing is encrypted unless a key is given. On other interfaces ever
 and only the allowed keys can connect, unless `insecure` is set.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import OrderedDict, deque

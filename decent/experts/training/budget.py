@@ -6,8 +6,6 @@ the busiest machine. That assumes equal machines, one for each expert and one fo
 leaves out starting processes and sending weights.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

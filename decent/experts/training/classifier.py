@@ -1,7 +1,5 @@
 """A small classifier of images, in whose features samples are compared with the data."""
 
-from __future__ import annotations
-
 import math
 from itertools import count, islice
 

@@ -1,7 +1,5 @@
 """Say what the ensemble and each baseline cost to train, and in which respect they are equal."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -6,8 +6,6 @@ The paired loss is the flow-matching loss on fixed (x₀, t, ε). For any field 
 compared directly, and the error of their difference is far smaller than that of either loss.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

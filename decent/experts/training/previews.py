@@ -6,8 +6,6 @@ If that is not enough, it draws fewer images in fewer steps, or waits until late
 training continues without previews.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -11,8 +11,6 @@ frequencies are right, but not whether details are sharp. A pretrained model, su
 transformers:facebook/dinov2-small, sees more of what people see.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """How each network of an ensemble is built and trained, as it follows from the settings."""
 
-from __future__ import annotations
-
 import msgspec
 
 from decent.experts.folder import start

@@ -3,8 +3,6 @@
 Each model has a panel. A row has one class or one caption, if the models get any.
 """
 
-from __future__ import annotations
-
 import textwrap
 import warnings
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Read a table of names and numbers, which may have no header, into memory."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from functools import cached_property

@@ -4,8 +4,6 @@ The delimiter and the header are found by the names of the columns that the call
 above the header, empty rows, repeated headers and pandas' index are left out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """What a reader has to tell the user about a table, and where in it."""
 
-from __future__ import annotations
-
 import warnings
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Split the lines of a CSV or JSON Lines file into rows, one at a time."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re
@@ -110,6 +108,6 @@ def read_json_lines(
         if line.strip() and keep():
             try:
                 value = json.loads(line)
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 value = NOT_JSON
             yield number, value

@@ -1,7 +1,5 @@
 """Find the unit of time in a heading such as "latency (ms)", "time_s" or "seconds"."""
 
-from __future__ import annotations
-
 import re
 
 UNITS_MS = {

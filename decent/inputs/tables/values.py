@@ -1,7 +1,5 @@
 """Interpret the cells of a table: names of columns, numbers, gaps, yes and no, and lists."""
 
-from __future__ import annotations
-
 import ast
 import json
 import math
@@ -89,14 +87,14 @@ def as_structure(value: Any) -> Any:
         return value
     try:
         return json.loads(value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         if not value.lstrip().startswith(("[", "{")):
             return value
     try:
         parsed = ast.literal_eval(NUMPY.sub(_as_python, value.strip()))
         # Through JSON, tuples become lists, and what is no data, such as "...", is refused.
         return json.loads(json.dumps(parsed)) if isinstance(parsed, list | dict) else value
-    except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
+    except ValueError, TypeError, SyntaxError, RecursionError, MemoryError:
         return value
 
 

@@ -1,7 +1,5 @@
 """Lists the data files that `--send` transfers to other machines, and validates their paths."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Downloads the data of `--send` (see `upload`), and resumes after an interruption."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

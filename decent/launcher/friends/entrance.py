@@ -1,7 +1,5 @@
 """Makes this machine reachable: starts its rendezvous server, and finds the server's addresses."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from ipaddress import ip_address, ip_network

@@ -4,8 +4,6 @@ That environment also sees the packages of the one in which decent runs, and cha
 So torch is the build that the user has chosen for this machine, and is not downloaded again.
 """
 
-from __future__ import annotations
-
 import hashlib
 import subprocess
 import sys

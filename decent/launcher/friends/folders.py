@@ -3,8 +3,6 @@
 A repeated command finds its folder here, so that it never starts a second run.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import suppress

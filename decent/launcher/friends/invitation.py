@@ -5,8 +5,6 @@ token. With it a machine can ask the run's rendezvous server for the settings (s
 for the source files (see `project`), which every machine of the run publishes there.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import os

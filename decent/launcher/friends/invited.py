@@ -3,8 +3,6 @@
 It publishes the offer, keeps the invitation up to date, and finds the rendezvous servers.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Finds the run that an invitation leads to, and reads its settings and source files."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Announces a run in the local network, and handles requests from there to join it."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from collections.abc import Sequence

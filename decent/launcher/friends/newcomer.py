@@ -1,7 +1,5 @@
 """Finds a run and free worker numbers in it, or begins it, for `decent worker` without --place."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager

@@ -4,8 +4,6 @@ Import statements do not tell which files of settings a script opens, or which l
 loads. So the offer is complete only when the script has started here.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterable, Sequence

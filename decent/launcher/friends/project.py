@@ -1,7 +1,5 @@
 """Collects the source files that an invitation sends: the user's own code, and its settings."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

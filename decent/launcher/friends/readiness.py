@@ -1,7 +1,5 @@
 """Checks the GPUs and the build of torch on a machine that is about to join a run."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from functools import cached_property

@@ -4,8 +4,6 @@ That person's machine publishes the id, and gives all others a new key (see `tra
 The removed machine stops. Even if it does not, the workers of all others ignore its workers.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

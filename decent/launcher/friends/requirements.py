@@ -4,8 +4,6 @@ The machine that invites lists them. One that joins compares the list with what 
 of the code runs, and without importing anything.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import re
@@ -279,7 +277,7 @@ def _version_of(distribution: str) -> str:
     """Return an installed version without its build, such as +cpu; empty if there is none."""
     try:
         return metadata.version(distribution).partition("+")[0]
-    except (metadata.PackageNotFoundError, ValueError):
+    except metadata.PackageNotFoundError, ValueError:
         return ""
 
 
@@ -369,5 +367,5 @@ def _has_content(path: str) -> bool:
     """Return whether `path` is a file, or a folder that is not empty."""
     try:
         return Path(path).is_file() or any(Path(path).iterdir())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False

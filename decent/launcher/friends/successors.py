@@ -4,8 +4,6 @@ The new run has the same token and another name, so that it never meets machines
 Its servers keep that name under the first one, where a machine that joins looks it up.
 """
 
-from __future__ import annotations
-
 import secrets
 from contextlib import closing, suppress
 

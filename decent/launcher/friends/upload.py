@@ -10,8 +10,6 @@ Each request is one record, a list of `FileRequest`:
 Lengths and positions have eight bytes.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Where a machine that joins keeps what it receives, and in which folder it runs the script."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable, Sequence

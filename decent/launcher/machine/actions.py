@@ -1,7 +1,5 @@
 """The actions that the launcher's state machine returns for `launcher.driver` to execute."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from decent.worker import CheckpointSpan

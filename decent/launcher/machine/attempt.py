@@ -1,7 +1,5 @@
 """Decides when started workers may make their first step, and when they have to restart."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Chooses what a machine's workers start with: its checkpoints, another's model, or nothing."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from decent.errors import ConfigError

@@ -11,8 +11,6 @@ It keeps these promises, which tests/machine checks in generated histories:
 - A machine that waits says for what.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
 

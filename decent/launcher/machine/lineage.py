@@ -7,8 +7,6 @@ adds one, and after an exchange it is at least what the peer's was before. Statu
 the count of a slow machine is too low by a few seconds of a fast one's steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from decent.files.machines import MembershipRecord

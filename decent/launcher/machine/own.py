@@ -1,7 +1,5 @@
 """Maintains the status that this machine sends to the others: state, steps, speed and loss."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Chooses free worker numbers (*places*) and a unique name for a machine that joins a run."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from decent.errors import ConfigError

@@ -1,7 +1,5 @@
 """The other machines of a run: the latest description of each, and whether it is still there."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """What a machine knows about its run from its command and the configuration."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """The input of the launcher's decisions, and the decision to wait."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Checkpoints of several workers are consistent if they cover the same *cut* (see
 `worker.checkpoint`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 

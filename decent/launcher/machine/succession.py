@@ -9,8 +9,6 @@ last, those whose model has had less training (see `lineage`) stop, and then fol
 decides that for itself.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

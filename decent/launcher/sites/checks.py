@@ -5,8 +5,6 @@ Each site publishes a digest of the name of each row. Every launcher compares al
 end with an error. That quotes only the labels of its own machine, and never a token.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Decide whether a machine's data are private, and what the others then receive."""
 
-from __future__ import annotations
-
 import json
 
 from msgspec.structs import replace

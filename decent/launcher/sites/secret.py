@@ -1,7 +1,5 @@
 """The secret from which a site's random numbers follow, so that no peer can compute them."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from pathlib import Path

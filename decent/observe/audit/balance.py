@@ -17,8 +17,6 @@ lack entries, and so may that of a worker that could not write. All these are re
 of the total.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any

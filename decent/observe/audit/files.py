@@ -6,8 +6,6 @@ ledgers     the ledger of a merged worker is complete
 merge       there is one merged model, and it is the one in the ledgers (see `models`)
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 

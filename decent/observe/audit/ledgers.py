@@ -12,8 +12,6 @@ An invalid entry raises `DamagedFile`, with its file and line. Sums that are not
 the file, and are read as NaN.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path

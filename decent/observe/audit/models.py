@@ -4,8 +4,6 @@ A merged model has to be one of the means in the ledgers. To compare them, its s
 probes are computed. These depend on the order of the parameters.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

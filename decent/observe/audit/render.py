@@ -1,7 +1,5 @@
 """Audit a run folder, and render the result: as one line, as a table, or as a dictionary."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Write `report.html`: one page that explains a run, in a single file that opens anywhere."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

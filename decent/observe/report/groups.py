@@ -1,7 +1,5 @@
 """Read groups of runs that differ only in their seed: those of a sweep, or ordinary run folders."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

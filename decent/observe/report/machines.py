@@ -1,7 +1,5 @@
 """The part of a report about the machines of a run: a table, and plots of when each took part."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from decent.observe import machines, style

@@ -1,7 +1,5 @@
 """Build the HTML of reports. A page needs no other files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from html import escape
 from typing import Any

@@ -4,8 +4,6 @@ A plot of one run compares its workers; a plot of several runs compares the runs
 None if the runs have no data for its plot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from textwrap import fill

@@ -1,7 +1,5 @@
 """Make the page of a report: one HTML file without scripts, which needs no other files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from html import escape
 

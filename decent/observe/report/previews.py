@@ -1,7 +1,5 @@
 """Show sample images from the diffusion experts in a run's report."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Read a run folder for a report. The run may have ended, still go on, or have been aborted."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable

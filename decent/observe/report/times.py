@@ -3,8 +3,6 @@
 A function returns None if the runs have no data for its plot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import fmean
 from textwrap import fill

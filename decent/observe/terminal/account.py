@@ -1,7 +1,5 @@
 """Account for a run whose workers are slow, come and go: what was lost, and through whom."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 

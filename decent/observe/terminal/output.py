@@ -1,7 +1,5 @@
 """Show what workers print, from their logs in the run folder."""
 
-from __future__ import annotations
-
 import codecs
 import os
 from collections.abc import Iterable, Iterator, Sequence

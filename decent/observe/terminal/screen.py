@@ -4,8 +4,6 @@ This knows the codes with which bars are drawn: colours, erasing, and moving the
 back. Other codes are dropped.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import groupby
 

@@ -1,7 +1,5 @@
 """List the files that a script has written on this machine."""
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Collection

@@ -5,8 +5,6 @@ and wait until their results are there. They cannot wait for a certain command, 
 worker may not come to it: a condition around it may depend on those files, or on a worker's loss.
 """
 
-from __future__ import annotations
-
 import importlib
 from functools import partial
 

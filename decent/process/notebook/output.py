@@ -1,7 +1,5 @@
 """Stand in for what a notebook draws in the browser: figures, progress bars and `display`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from types import ModuleType

@@ -4,8 +4,6 @@ Such a process, as that of a DataLoader on macOS, finds a script's definitions b
 script. It cannot import a notebook, so it gets their code.
 """
 
-from __future__ import annotations
-
 import io
 import sys
 from multiprocessing import context, reduction

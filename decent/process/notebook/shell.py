@@ -1,7 +1,5 @@
 """The IPython shell of a worker, which carries out a notebook's magics and shell commands."""
 
-from __future__ import annotations
-
 import ast
 import atexit
 import shutil

@@ -4,8 +4,6 @@
 and answers heartbeats during long work, so that peers do not take this worker for dead.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Measure what the codes of few bits cost on this machine, before a communicator starts."""
 
-from __future__ import annotations
-
 import gc
 import math
 import sys

@@ -7,8 +7,6 @@ It ends when the training process ends, for whatever reason.
 `shared.commands` and `shared.answers` list what the two processes tell each other.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The files that a communicator writes: trace, ledger, recording and its part of checkpoints."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from pathlib import Path

@@ -7,8 +7,6 @@ What is found out here about a peer reaches the worker as a `ConnectionEvent`, s
 has it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -1,7 +1,5 @@
 """Holds back the messages of a simulated script's worker for as long as its links would take."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterator

@@ -13,8 +13,6 @@ copy costs training time, so it is made only for a reason:
 Values of a GPU arrive some steps later (`copy_delay`). They are asked for earlier by as many.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

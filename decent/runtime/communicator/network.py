@@ -4,8 +4,6 @@ them. `connections` finds the way to each peer.
 Payloads for workers of the same run folder go through shared memory, everything else over ZeroMQ.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Iterator

@@ -6,8 +6,6 @@ tried in turn. Of two neighbours, the one with the higher number begins; the oth
 well if that does not succeed. The relay comes last, because a direct connection is faster.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

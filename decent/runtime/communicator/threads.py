@@ -1,14 +1,12 @@
 """Divide the compiled loops of the codes among threads."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
-from decent.worker.costs import Sum
+from decent.worker.slots import Array
 
 ROW = 32
 """So many groups share their words (see `codes.dense`), and belong to one thread."""
@@ -28,7 +26,9 @@ class LoopThreads:
         for _ in range(count - 1):
             threading.Thread(target=self._serve, daemon=True).start()
 
-    def __call__(self, loop: Callable[..., Sum], groups: int, *arguments: Any) -> Sum:
+    def __call__[Sum: (float, Array)](
+        self, loop: Callable[..., Sum], groups: int, *arguments: Any
+    ) -> Sum:
         if self.count == 1:
             return loop(0, groups, *arguments)
         each = ROW * -(-groups // (ROW * self.count))

@@ -3,8 +3,6 @@
 They do all that communicators do for a round, except for sockets and encryption.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -17,8 +17,6 @@ The state of an `EpochDivision` has three independent parts:
                    EVEN → UNEVEN          samples change their owner, or the run skips steps
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

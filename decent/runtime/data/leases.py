@@ -17,8 +17,6 @@ part of that process's checkpoint. Tables that were sent after a later checkpoin
 the receiver has taken that one too.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections import deque

@@ -11,8 +11,6 @@ Only passes during which `Gossip.step()` is called count as training. Others, su
 always read all data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The packets that the workers of a replay send to each other, within one process."""
 
-from __future__ import annotations
-
 import threading
 
 from decent.worker import Packet

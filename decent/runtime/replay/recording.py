@@ -19,8 +19,6 @@ line for each event, a list that begins with the kind of the event:
 The content of packets is not recorded: the replay of their senders produces it again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

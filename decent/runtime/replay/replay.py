@@ -10,8 +10,6 @@ exchange and chunk, but their values may differ. The models at the end may then 
 or in a long run by as much as other rounding alone causes here (see `_check_models`).
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from base64 import b64decode
@@ -228,7 +226,7 @@ class ReplayedWorker(Communicator):
     def _run_to_end(self) -> None:
         try:
             self.run()
-        except (EOFError, DecentError):
+        except EOFError, DecentError:
             if self.tape.next[0] != "stop":  # otherwise it has ended like this in the run, too
                 raise
         self.stop(self.next_entry("stop")[1])

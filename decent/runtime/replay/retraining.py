@@ -1,8 +1,6 @@
 """Trains a worker again in a replay. Training and communicator access the parameters in the
 recorded order."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """What a communicator tells its training process, mostly in answer to `commands`."""
 
-from __future__ import annotations
-
 from functools import reduce
 from operator import or_
 from typing import Any

@@ -1,7 +1,5 @@
 """The worker id and run settings that are passed to a new worker process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TypedDict
 

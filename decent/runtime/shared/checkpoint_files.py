@@ -10,8 +10,6 @@ The communicator's file contains the arrays of a tree and, under the name `tree`
 as MessagePack (see `worker.checkpoint`). `decent.compat` reads the files of older versions.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor, wait

@@ -3,8 +3,6 @@
 Recordings store these messages, so their tags and the names of their fields have to stay.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from decent.worker.wire.messages import Training

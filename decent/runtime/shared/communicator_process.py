@@ -5,8 +5,6 @@ schedule, by value). That is safe, as the channel connects a process to its own 
 nothing from the network. All further messages are `commands` and `answers`.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import subprocess
@@ -15,7 +13,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
-from typing import Any, TypeVar
+from typing import Any
 
 import cloudpickle
 import msgspec
@@ -39,7 +37,6 @@ from decent.topology import Topology
 from decent.worker import CheckpointSpan, RunSettings
 from decent.worker.ledger.probes import Mode, audited_chunks
 
-A = TypeVar("A", bound=Answer)
 POLL_S = 0.2
 WAITING: dict[type[Answer], str] = {
     answers.CommunicatorReady: "start",
@@ -164,12 +161,12 @@ class CommunicatorProcess:
         self.send(command)
         return True
 
-    def ask(self, command: Command, kind: type[A], patience_s: float = math.inf) -> A:
+    def ask[A: Answer](self, command: Command, kind: type[A], patience_s: float = math.inf) -> A:
         """Send a command, and wait for its answer of this `kind`."""
         self.send(command)
         return self.wait_for(kind, patience_s)
 
-    def receive_message(self, kind: type[A], wait_s: float = 0.0) -> A | None:
+    def receive_message[A: Answer](self, kind: type[A], wait_s: float = 0.0) -> A | None:
         """Return the next answer of this `kind`, or None if it does not come in this time."""
         while True:
             for position, answer in enumerate(self._unread):
@@ -183,7 +180,7 @@ class CommunicatorProcess:
                 raise as_error(answer.kind, answer.text)
             self._unread.append(answer)
 
-    def wait_for(self, kind: type[A], patience_s: float = math.inf) -> A:
+    def wait_for[A: Answer](self, kind: type[A], patience_s: float = math.inf) -> A:
         """Return the next answer of this `kind`. Raises the communicator's error if it fails."""
         start_s = time.perf_counter()
         reminder = Reminder(self._me)
@@ -238,7 +235,7 @@ class CommunicatorProcess:
         try:
             self._channel.send_bytes(encode(commands.CloseCommunicator()))
             stats = self.wait_for(answers.FinalStats).stats
-        except (OSError, DecentError):
+        except OSError, DecentError:
             pass
         self._channel.close()
         try:
@@ -250,7 +247,7 @@ class CommunicatorProcess:
     def _read_answer(self) -> Answer:
         try:
             return answers.decode(self._channel.recv_bytes())
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self._channel.close()
             code = self._process.wait()
             raise CommunicatorError(

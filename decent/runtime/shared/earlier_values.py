@@ -13,8 +13,6 @@ They are kept by chunk, in one of three forms:
 While training makes no steps, `base` holds a mean over all workers (see `ModelSync.pause`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

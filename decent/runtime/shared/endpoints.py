@@ -6,8 +6,6 @@ fail. A worker that restarts writes its file again. If there is a proxy between 
 `via.json` has the address that all connect to instead.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 from typing import Annotated
@@ -117,7 +115,7 @@ class Endpoints:
         """Return the relays of the run. Runs on one machine have none."""
         try:
             return msgspec.json.decode(self._files.relays.read_bytes(), type=Relays)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return Relays()
 
     def owner_of(self, key: str) -> int | None:
@@ -136,5 +134,5 @@ def _read_endpoint(path: Path) -> Endpoint:
     try:
         with path.open("rb") as file:
             return msgspec.json.decode(file.read(MAX_BYTES), type=Endpoint)
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return Endpoint()

@@ -1,7 +1,5 @@
 """Changes a library when a script imports it, so that no worker imports what it does not need."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Collection
 from importlib.abc import MetaPathFinder

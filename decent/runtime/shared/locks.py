@@ -10,8 +10,6 @@ process that holds them ends, however it ends.
 So training has priority: it waits for at most one chunk of the communicator's.
 """
 
-from __future__ import annotations
-
 import statistics
 import threading
 import time

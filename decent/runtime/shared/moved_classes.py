@@ -4,8 +4,6 @@ A module that is merely absent is no fault: an old version may lack the feature,
 may never load it. But if the class is loaded without that module, it is in use and not patched.
 """
 
-from __future__ import annotations
-
 import sys
 
 from decent.errors import ConfigError

@@ -4,8 +4,6 @@ decent cannot know what it fails to see without such a name. So a script's steps
 once one is `missing`.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

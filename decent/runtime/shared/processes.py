@@ -9,8 +9,6 @@ Schedulers send a signal to every process of a job, and the supervisor sends it 
 within SAME_S count as one.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -1,10 +1,7 @@
 """Finds the source files of the user's own that a run needs: its script, the modules that this
 imports, and files that the configuration names. Nothing is imported or run."""
 
-from __future__ import annotations
-
 import ast
-import gc
 import os
 import re
 import sys
@@ -12,14 +9,12 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from importlib.util import resolve_name
 from pathlib import Path
-from threading import Lock
 from typing import NamedTuple
 
 from decent.config import NAMED, Config
 from decent.inputs.notebook import python_sources
 from decent.inputs.trust import is_import_path
 
-PARSING = Lock()
 SITE_FOLDERS = "site-packages", "dist-packages"
 MOST_IN_FOLDER = 50
 """A folder with more files that are not code has data."""
@@ -135,20 +130,9 @@ def parse_source(data: bytes, name: str) -> ast.Module:
     left out: they are reported when it runs."""
     tree = ast.Module([], [])
     for source in python_sources(data, name):
-        with suppress(SyntaxError, ValueError, RecursionError), PARSING:
-            tree.body += _parse(source).body
+        with suppress(SyntaxError, ValueError, RecursionError):
+            tree.body += ast.parse(source).body
     return tree
-
-
-def _parse(source: str | bytes) -> ast.Module:
-    """Call `ast.parse`. Python 3.11 fails if a garbage collection lets another thread parse too."""
-    collects = gc.isenabled()
-    gc.disable()
-    try:
-        return ast.parse(source)
-    finally:
-        if collects:
-            gc.enable()
 
 
 def _imported_names(file: Path, module: str, always: bool) -> list[str]:

@@ -1,7 +1,5 @@
 """`decent.log`. It imports nothing, so that it costs nothing outside a run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import SupportsFloat
 

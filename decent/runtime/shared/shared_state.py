@@ -12,8 +12,6 @@ It is one piece of memory, which disappears with the last process that has it op
 Access to the state and to `base` is synchronised by the locks of `locks`.
 """
 
-from __future__ import annotations
-
 import math
 import mmap
 from collections.abc import Iterable, Sequence
@@ -129,8 +127,7 @@ class SharedState:
             memory, dtype, slots * values, offset=self.start
         ).reshape(slots, values)
         self.base: np.ndarray[Any, Any] = np.frombuffer(memory, dtype, values, offset=base_start)
-        by_chunk = np.frombuffer(memory, np.int64, 6 * chunks, offset=chunks_start)
-        by_chunk = by_chunk.reshape(6, chunks)
+        by_chunk = np.ndarray((6, chunks), np.int64, memory, chunks_start)
         self.copied = by_chunk[0]
         """by chunk, the number of local steps whose effect row 0 has; written by training. NEVER if
         row 0 is always up to date"""

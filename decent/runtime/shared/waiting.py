@@ -3,8 +3,6 @@
 A wait either has a time limit, or is explained every REMIND_S (see docs/troubleshooting.md).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress

@@ -16,8 +16,6 @@ communicator will use its values (see `demand`), or has changed them.
 The thread never calls CUDA. That would break a CUDA graph that the script records at that moment.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

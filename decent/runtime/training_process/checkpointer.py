@@ -8,8 +8,6 @@ A checkpoint also describes what it belongs to. One of another worker, run or mo
 a message that names the difference.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 import time

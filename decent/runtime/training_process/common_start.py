@@ -14,8 +14,6 @@ Worker 0 publishes a description of its initial model, which the other workers c
   Weights that one of the two has quantised or offloaded are not compared.
 """
 
-from __future__ import annotations
-
 import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Sequence

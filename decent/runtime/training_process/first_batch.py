@@ -6,8 +6,6 @@ script has no DataLoader, it is of the gradients in that step: all workers begin
 parameters, so only the same data gives the same gradients.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping
 from operator import length_hint

@@ -7,8 +7,6 @@ without `decent launch` and without a topology, `Gossip` changes nothing and cos
 `lifecycle` has the code behind its methods.
 """
 
-from __future__ import annotations
-
 import atexit
 import math
 import os

@@ -3,8 +3,6 @@
 `decent.config.averaging` has the rules.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any

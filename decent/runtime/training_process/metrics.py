@@ -1,7 +1,5 @@
 """Write the metrics of a script to metrics.jsonl, and to a tracker if there is one."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from typing import Any
@@ -119,7 +117,7 @@ def _as_number(name: str, value: Any) -> Number:
             return plain
         if not isinstance(plain, (str, bytes, bytearray)) and hasattr(plain, "__float__"):
             return float(plain)
-    except (TypeError, ValueError, ArithmeticError, RuntimeError):
+    except TypeError, ValueError, ArithmeticError, RuntimeError:
         pass
     raise InputError(
         f"the metric {name} is {_describe_value(value)}, not a single number",

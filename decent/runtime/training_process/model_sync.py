@@ -28,8 +28,6 @@ this worker's own. So the same formula gives the script its own model back, with
 `async_model_sync` has the same for a model on a GPU, in parallel to training.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from bisect import bisect_right

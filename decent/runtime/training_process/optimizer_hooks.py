@@ -7,8 +7,6 @@ Gossip does not know, or one that trains a copy of the model. `ModelSync` is tol
 change the model, and when the last one of a local step has done so.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from typing import Any
 

@@ -6,8 +6,6 @@ more when the next one begins. The files of the phase before move to `phases/<nu
 folder has those of the last one.
 """
 
-from __future__ import annotations
-
 import shutil
 import threading
 import time

@@ -9,8 +9,6 @@ Libraries have functions of their own for this purpose. They would do nothing in
 they take for a single process, so they are replaced when their modules are imported.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time
@@ -163,7 +161,7 @@ def _has_succeeded(folder: Path, worker: int, call: str, trainings: int) -> bool
     files = RunFolder(folder).worker(worker)
     try:
         outcomes: dict[str, bool] = read_json(files.prepared)["calls"]
-    except (OSError, DamagedFile):
+    except OSError, DamagedFile:
         outcomes = {}
     endpoint = Endpoints(folder).find(worker)
     is_past = END in outcomes or endpoint.phase > max(1, trainings)

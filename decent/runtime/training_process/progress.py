@@ -5,8 +5,6 @@ Each local step advances it by 1, unless the data set the pace (see `division`).
 planned steps would not end by the deadline, or if a user has asked to finish.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Mapping

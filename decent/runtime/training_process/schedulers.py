@@ -8,8 +8,6 @@ or with each epoch is up to the script. So each worker publishes, whenever its s
 how far its schedulers are by then.
 """
 
-from __future__ import annotations
-
 import gc
 import warnings
 from collections.abc import Iterable, Mapping, Sequence

@@ -16,8 +16,6 @@ the user is warned at the end of the run; for that, each worker reports a digest
 (see `first_batch`).
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -5,8 +5,6 @@ way: a data set of Hugging Face's `datasets` still has `map`, and a stream its l
 `set_epoch`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from dataclasses import replace
 from functools import lru_cache, partial

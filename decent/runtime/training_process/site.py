@@ -1,7 +1,5 @@
 """Spread a site's steps over the ticks that all sites count (see `worker.lockstep`)."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

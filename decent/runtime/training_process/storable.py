@@ -5,8 +5,6 @@ Containers of the standard library keep their types. Classes of the user's own a
 object is registered, and not when the run is resumed.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable

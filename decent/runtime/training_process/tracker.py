@@ -1,8 +1,6 @@
 """Sends metrics to TensorBoard, trackio or wandb as well, as `runtime.tracker` says. There each
 worker is a run, and the workers of one of our runs are a group."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Any, NamedTuple

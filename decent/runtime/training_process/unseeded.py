@@ -5,8 +5,6 @@ covers `default_rng()` of NumPy, and `seed()` of NumPy, `random` and torch. Spli
 sources are not prevented, but reported (see `attached.agreement`).
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random

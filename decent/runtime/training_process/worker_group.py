@@ -9,10 +9,8 @@ When all ranks have to take part in something, rank 0 sends them a command. They
 all ranks in the same way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, distributed, nn
@@ -85,7 +83,7 @@ class WorkerGroup(SingleProcess):
     ) -> None:
         _check_process_group(world.ranks)
         self.is_first = world.rank == 0
-        self._commands = distributed.new_group(backend="gloo")
+        self._commands = cast(distributed.ProcessGroup, distributed.new_group(backend="gloo"))
         self._model = inventory.model
         self._optimizers = optimizers
         self._wide = getattr(torch, inventory.layout.dtype)
@@ -273,9 +271,7 @@ def _shard_of(parameter: Any, values: Tensor) -> Tensor:
 
     mesh, placements = parameter.device_mesh, parameter.placements
     whole = values.view(parameter.shape)
-    # Each rank has all values, but torch 2.6 can only send them again.
-    options: dict[str, Any] = {"src_data_rank": None} if torch.__version__ >= "2.7" else {}
-    return distribute_tensor(whole, mesh, placements, **options).to_local()
+    return distribute_tensor(whole, mesh, placements, src_data_rank=None).to_local()
 
 
 def _gather_shards(parameter: Any, shard: Tensor, values: Tensor) -> Tensor:

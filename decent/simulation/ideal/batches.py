@@ -7,8 +7,6 @@ more of them are in one batch. The results do not depend on the order of the bat
 each worker's events stay in order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ some and exchanges to others, and puts the rows back. The effect on each worker 
 up to rounding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from itertools import repeat
 

@@ -11,8 +11,6 @@ The peer is −1 for a gradient, and EVERYONE for a mean over all workers. There
 With R replicas, replica r of worker i is worker r·n + i.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol

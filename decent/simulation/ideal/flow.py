@@ -15,8 +15,6 @@ v of the system (probe, residual, message) becomes v·T⁻¹, and a column vecto
 T·v. If the result just selects one slot, no product is computed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -8,8 +8,6 @@ f_i(x) = (1/m)·‖design_i x − target_i‖² (`design` [n, m, d], `target` [n
 event, and `final_state` [n, 6, d] with each worker as of its `final_time`.
 """
 
-from __future__ import annotations
-
 import zipfile
 import zlib
 from pathlib import Path

@@ -6,8 +6,6 @@ The random streams of events are not in it: their events are drawn again up to t
 checkpoint. A resumed run gives the same results, to the bit, as one that was never interrupted.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import tomllib
@@ -222,7 +220,7 @@ class IdealRun(StackedRun):
         """Return whether the TOML `text`, of any format version, is this run's configuration."""
         try:
             return from_dict(tomllib.loads(text)).to_toml() == self.config.to_toml()
-        except (InputError, tomllib.TOMLDecodeError):
+        except InputError, tomllib.TOMLDecodeError:
             return False
 
     def _state_tensors(self) -> dict[str, Tensor]:

@@ -15,8 +15,6 @@ method that reads other rows would silently be another one with a single row. So
 user's method is tried on a small problem in which all other rows are NaN (`trial.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

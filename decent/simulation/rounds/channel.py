@@ -9,8 +9,6 @@ bytes are counted. There are three channels:
     RealChannel         the other workers are other processes
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from functools import cached_property

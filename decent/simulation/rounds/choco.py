@@ -1,7 +1,5 @@
 """CHOCO-SGD: gossip on public estimates, which are updated by compressed messages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import count

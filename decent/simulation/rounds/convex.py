@@ -5,8 +5,6 @@ the continuized method take gradients of the conjugates, ∇f_i*: their variable
 workers' parameters are the primal points x_i = ∇f_i*(y_i).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

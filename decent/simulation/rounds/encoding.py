@@ -1,7 +1,5 @@
 """The bytes of one message of a round-based method, the same in simulated and in real runs."""
 
-from __future__ import annotations
-
 from bisect import bisect
 from dataclasses import dataclass, field
 from functools import partial

@@ -1,7 +1,5 @@
 """Epidemic Learning: in each round, every worker pushes its model to others drawn at random."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import count

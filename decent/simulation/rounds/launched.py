@@ -4,8 +4,6 @@ A `Gossip` without a schedule connects all workers, reports the status, and does
 The method runs on this worker's row, and its messages travel as parcels of that connection.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -14,8 +14,6 @@ real process. So a method reaches other workers only through its `Problem`. Roun
 from 0.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

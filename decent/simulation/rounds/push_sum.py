@@ -1,7 +1,5 @@
 """Stochastic gradient push (SGP): gossip on directed graphs, corrected by push-sum."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import count, repeat
@@ -58,7 +56,7 @@ class SGP:
         try:
             senders, receivers = np.array(self.arcs).astype(np.int64, casting="safe").T
             graph = sparse.coo_array((np.ones(len(senders)), (receivers, senders)), shape=(n, n))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise ConfigError(
                 f"method.arcs is not a list of pairs of workers from 0 to {n - 1}",
                 remedy="give [sender, receiver] for each, such as [[0, 1], [1, 2], [2, 0]]",

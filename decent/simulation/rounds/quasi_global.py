@@ -1,7 +1,5 @@
 """Quasi-global momentum: D-PSGD whose momentum follows the model, not the local gradients."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass

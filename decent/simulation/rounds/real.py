@@ -1,7 +1,5 @@
 """The channel of a real process, which has one worker and reaches the others by parcels."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 

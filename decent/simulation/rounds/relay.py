@@ -1,7 +1,5 @@
 """RelaySGD: models are relayed along a tree, so that each reaches every worker in full."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import count

@@ -1,7 +1,5 @@
 """A simulated run of a round-based method."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator

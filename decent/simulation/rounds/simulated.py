@@ -5,8 +5,6 @@ has arrived, as a real process does. So a straggler holds up its neighbours, and
 theirs in the next round. A lost message is sent again after a round trip.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

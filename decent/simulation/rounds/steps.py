@@ -9,8 +9,6 @@ forms here are kept because they need nothing but a `Problem`. The others in thi
 equivalent: they mix with a matrix W, or draw pairs from all workers, once all have taken a step.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

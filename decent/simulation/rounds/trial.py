@@ -6,8 +6,6 @@ with all rows, of which only one is finite. The channel gives that row finite va
 only reach it in another way.
 """
 
-from __future__ import annotations
-
 import io
 import math
 import warnings

@@ -1,7 +1,5 @@
 """Generate answers to held-out prompts, to compare the base model with the fine-tuned one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -9,8 +9,6 @@
 The constants below have other common names of these columns, and further columns.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections import Counter

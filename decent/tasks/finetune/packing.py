@@ -6,8 +6,6 @@ text longer than a window is cut into several; of a conversation only the first 
 because the rest of an answer makes no sense without the question.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack

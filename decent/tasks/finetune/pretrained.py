@@ -1,7 +1,5 @@
 """Load the pretrained language model and its tokenizer, and find out what the model can do."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from pathlib import Path
 from typing import Any

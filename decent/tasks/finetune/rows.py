@@ -9,8 +9,6 @@ Files may be compressed. They are read bit by bit, so they may be larger than th
 CSV are not read by datasets, which refuses a whole file for one odd row.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

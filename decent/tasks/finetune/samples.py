@@ -4,8 +4,6 @@ They are kept in a temporary file, and not in memory. A hash of its content deci
 sample and whether it is held out, so equal samples are held out at all workers.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import sqlite3

@@ -5,8 +5,6 @@ trained, exchanged and merged. The workers of one machine divide its texts among
 text leaves the machine.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 import math

@@ -4,8 +4,6 @@ Templates can mark answers themselves, with `{% generation %}`, and TRL has such
 common ones. For all others the answers are searched. `PLAIN` is used if a model has no template.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

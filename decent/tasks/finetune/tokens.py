@@ -3,8 +3,6 @@
 In a text all tokens count; in a conversation only the answers, each with the token that ends it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 

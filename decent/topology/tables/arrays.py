@@ -1,7 +1,5 @@
 """Read adjacency matrices in the formats of SciPy and NumPy: Matrix Market, .npz and .npy."""
 
-from __future__ import annotations
-
 import io
 import re
 import zipfile

@@ -1,7 +1,5 @@
 """Recognise the heading of a table of latencies, whose numbers must not become rates."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Read edge lists, with or without a header, and adjacency lists."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import NamedTuple
@@ -76,7 +74,7 @@ def is_plain_edge_list(table: Grid) -> bool:
     """Return whether the table is an edge list without self-loops, repeats or weights of 0."""
     try:
         graph = read_edge_list(table)
-    except (TopologyError, BadLine):
+    except TopologyError, BadLine:
         return False
     repeats = any((b, a) in graph.edges for a, b in graph.edges)
     weights = [number(row.cell(2)) for row in table.filled]

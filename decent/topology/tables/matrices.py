@@ -1,7 +1,5 @@
 """Find an adjacency matrix in a table, with or without names for its rows and columns."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

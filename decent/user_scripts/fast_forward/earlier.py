@@ -5,8 +5,6 @@ of the one before is then stored, with its past. A resumed script catches up wit
 and has the merged model of that training meanwhile.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from torch import nn

@@ -5,8 +5,6 @@ and the tensors that it holds, and what a framework names, such as its early sto
 as MessagePack with safetensors, never as a pickle.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import Counter
 from collections.abc import Mapping, Sequence

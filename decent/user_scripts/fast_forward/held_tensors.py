@@ -4,10 +4,7 @@ These are single numbers, such as the best loss, and copies of the model's tenso
 weights or a running average. They are computed without a read, so `past` cannot restore them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
-from contextlib import closing
 from itertools import chain
 from typing import Any
 
@@ -37,8 +34,8 @@ class HeldTensors:
     def on_test(self) -> None:
         """Note which numbers the script holds. A test replaces them, and a state is from before."""
         if self._before_test is None:
-            with closing(Variables()) as variables:
-                found = [(path, each) for path, each in variables if type(each) is Tensor]
+            variables = Variables()
+            found = [(path, each) for path, each in variables if type(each) is Tensor]
             self._before_test = {name_of(k): v.detach() for k, v in found if v.numel() == 1}
 
     def on_first_step(self, model: Collection[Tensor]) -> None:
@@ -50,11 +47,11 @@ class HeldTensors:
         shapes = {each.shape for each in model if each.is_floating_point()}
         taken = {each.untyped_storage().data_ptr() for each in model if _is_plain(each)}
         found = {}
-        with closing(Variables()) as variables:
-            for path, value in variables:
-                for name, each in _tensors_in(name_of(path), value, MAX_DEPTH):
-                    if _is_plain(each) and _is_candidate(each, shapes, taken):
-                        found[name] = each
+        variables = Variables()
+        for path, value in variables:
+            for name, each in _tensors_in(name_of(path), value, MAX_DEPTH):
+                if _is_plain(each) and _is_candidate(each, shapes, taken):
+                    found[name] = each
         return found
 
     def changed(self, model: Collection[Tensor]) -> dict[str, Tensor]:

@@ -7,8 +7,6 @@ Each step has a *row* with the values that were read after it, by *place*. A pla
 script, so reads that only some workers make, as for printing, do not shift the others.
 """
 
-from __future__ import annotations
-
 import linecache
 import os
 import sys

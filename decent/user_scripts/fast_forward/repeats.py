@@ -5,8 +5,6 @@ which are the true ones. A training step, which has no effect, gets the output o
 step, and gradients of zero. Batch norm keeps its statistics.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager

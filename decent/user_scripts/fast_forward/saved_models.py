@@ -5,8 +5,6 @@ path. A file is sent, and put in place, only if it holds plain data, which runs 
 loaded.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 from argparse import Namespace

@@ -11,8 +11,6 @@ Large tensors are asked for only once, when the run is near. Saved models are fe
 arrival, while the script trains.
 """
 
-from __future__ import annotations
-
 import io
 import math
 import time

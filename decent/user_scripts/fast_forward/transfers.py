@@ -4,8 +4,6 @@ A request is a field of the worker's report. The peer answers it between two ste
 memos. The next request names the offset up to which these have arrived.
 """
 
-from __future__ import annotations
-
 import io
 import struct
 import time

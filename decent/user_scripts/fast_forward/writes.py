@@ -5,8 +5,6 @@ its text files are real as long as it has the true past. So its logs get the mis
 models that it saves stay hidden, and the true ones are fetched (see `saved_models`).
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 import zipfile

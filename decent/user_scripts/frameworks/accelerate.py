@@ -1,7 +1,5 @@
 """Attach to a script that has a loop of its own, and an `Accelerator`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from types import ModuleType, SimpleNamespace

@@ -4,8 +4,6 @@ It has no public hook for loading, so `_loaders` and `_wif` of fastai 2 are used
 experiments/programs tests them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Attach to Keras with torch as its backend. Its optimizers are not those of torch."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from functools import cache, partial

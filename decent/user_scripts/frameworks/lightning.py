@@ -1,7 +1,5 @@
 """Attach to the Trainer of Lightning and to Fabric, from either of their packages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial

@@ -4,8 +4,6 @@ Peers know the script and its seeds, so they could compute its noise and subtrac
 metrics and digests of the data have no noise, so they are not sent (see `World.has_privacy`).
 """
 
-from __future__ import annotations
-
 from types import ModuleType
 from typing import Any
 

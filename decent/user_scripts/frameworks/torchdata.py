@@ -1,7 +1,5 @@
 """Attach to the StatefulDataLoader of torchdata, which creates its iterators by itself."""
 
-from __future__ import annotations
-
 from types import ModuleType
 
 from decent.runtime.shared.patching import wrap_attribute

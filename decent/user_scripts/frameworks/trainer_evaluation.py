@@ -1,7 +1,5 @@
 """Divide the evaluations of a Trainer, by replacing its `prediction_step`."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Attach to the Trainer of transformers, on which TRL, LLaMA-Factory and axolotl are built."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import partial

@@ -5,8 +5,6 @@ an image. But a *flat* layer, as after pooling, has only one value of each sampl
 of them in fastai's head cost nine points of accuracy on 32 samples, compared with 64.
 """
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from decent.user_scripts.losses.graph import GraphTensor, is_compiled, walk

@@ -7,8 +7,6 @@ A sum over the batch inside the loss, as in Dice, does not count: a part estimat
 notices such losses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

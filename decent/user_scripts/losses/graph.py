@@ -1,11 +1,9 @@
 """Send gradients through the last operations of a loss, without a trace in the script's training.
 
 The nodes of autograd are called directly, so no hook runs and no saved tensor is freed. Their
-`_input_metadata`, `_sequence_nr` and saved tensors are private. They exist from torch 2.6, the
+`_input_metadata`, `_sequence_nr` and saved tensors are private. They exist from torch 2.9, the
 lowest supported.
 """
-
-from __future__ import annotations
 
 import math
 import re

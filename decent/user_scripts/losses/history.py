@@ -1,7 +1,5 @@
 """Keep what the batches have shown of one group of terms, and measure again if it changes."""
 
-from __future__ import annotations
-
 import math
 from statistics import median
 

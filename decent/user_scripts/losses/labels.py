@@ -1,7 +1,5 @@
 """Weigh the parts of batches by their numbers of labels, and leave out those that have none."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

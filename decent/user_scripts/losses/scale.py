@@ -5,8 +5,6 @@ two batches of different sizes. In a sum it stays the same, and in a mean it fal
 however the script has written either. The data do not matter, so one step is enough.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 This runs in every step, so it only reads the graph, and computes no gradient.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import deque

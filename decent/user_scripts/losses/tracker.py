@@ -1,7 +1,5 @@
 """Measure the losses on one loader's batches, and give each part the weight that it has alone."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from functools import partial
 

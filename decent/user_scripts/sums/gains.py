@@ -5,8 +5,6 @@ gain is compared with the numbers that its step has left, on batches of two size
 `loss.item() * len(x)` keeps its ratio to the loss times the size, and `loss.item()` to the loss.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from enum import Enum, auto

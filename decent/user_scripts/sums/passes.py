@@ -1,11 +1,8 @@
 """Watch the variables of a script that begin at 0, and complete those that sum over samples."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable
-from contextlib import closing
 from dataclasses import dataclass, field
 from numbers import Integral, Real
 from typing import Any
@@ -86,14 +83,14 @@ class PassSums:
         """Note the values with which a pass begins."""
         self._loss = None
         self._begins_pass = True
-        with closing(Variables()) as variables:
-            if not self._batches:
-                found = [each for path, value in variables for each in _sums_of(path, value)]
-                self._sums = [each for each in found if each.measure(variables[each.path]) == 0]
-                self._empty = {p for p, each in variables if isinstance(each, dict) and not each}
-            for each in self._sums:
-                each.before = each.measure(variables[each.path])
-                each.owed = 0
+        variables = Variables()
+        if not self._batches:
+            found = [each for path, value in variables for each in _sums_of(path, value)]
+            self._sums = [each for each in found if each.measure(variables[each.path]) == 0]
+            self._empty = {p for p, each in variables if isinstance(each, dict) and not each}
+        for each in self._sums:
+            each.before = each.measure(variables[each.path])
+            each.owed = 0
 
     def on_loss(self, loss: Tensor, is_sum: bool) -> None:
         """Note a loss on the present batch."""
@@ -113,21 +110,21 @@ class PassSums:
         self._batches += self._loss is not None
         may_show_more = size < whole or not self._was_whole or self._batches <= PATIENCE
         if (self._sums or self._empty) and self._batches and not self.whole_because:
-            with closing(Variables()) as variables:
-                self._add_new_entries(variables)
-                for each in self._sums:
-                    if (value := variables[each.path]) is None:
-                        continue
-                    if self._was_replayed and isinstance(value, Tensor):  # it was handed over
-                        each.before = each.measure(value)
-                    before = each.before
-                    each.advance(value, size / whole)
-                    if each.gains.kind is Kind.UNKNOWN and may_show_more and self._loss:
-                        self._observe(variables, each, float(before), batch, width)
-                    if each.gains.kind is Kind.SAMPLES and size < whole and _is_number(value):
-                        variables[each.path] = each.complete(value)
-                if numbers := self._plain_numbers(variables):
-                    self._past.exchange(SUMS, {name: each for name, (_, each) in numbers.items()})
+            variables = Variables()
+            self._add_new_entries(variables)
+            for each in self._sums:
+                if (value := variables[each.path]) is None:
+                    continue
+                if self._was_replayed and isinstance(value, Tensor):  # it was handed over
+                    each.before = each.measure(value)
+                before = each.before
+                each.advance(value, size / whole)
+                if each.gains.kind is Kind.UNKNOWN and may_show_more and self._loss:
+                    self._observe(variables, each, float(before), batch, width)
+                if each.gains.kind is Kind.SAMPLES and size < whole and _is_number(value):
+                    variables[each.path] = each.complete(value)
+            if numbers := self._plain_numbers(variables):
+                self._past.exchange(SUMS, {name: each for name, (_, each) in numbers.items()})
             self._sums = [each for each in self._sums if each.gains.kind is not Kind.OTHER]
             if may_show_more and any(each.gains.needs_read_numbers for each in self._sums):
                 self._past.numbers = set()
@@ -145,14 +142,14 @@ class PassSums:
         if not self._past.has_present_row:
             return False
         recorded = self._past.exchange(SUMS, None)
-        with closing(Variables()) as variables:
-            self._add_new_entries(variables)
-            for name, (each, _) in self._plain_numbers(variables).items():
-                if isinstance(recorded, dict) and type(recorded.get(name)) in (int, float):
-                    variables[each.path] = recorded[name]
-            for each in self._sums:
-                each.before = each.measure(variables[each.path])
-                each.owed = 0
+        variables = Variables()
+        self._add_new_entries(variables)
+        for name, (each, _) in self._plain_numbers(variables).items():
+            if isinstance(recorded, dict) and type(recorded.get(name)) in (int, float):
+                variables[each.path] = recorded[name]
+        for each in self._sums:
+            each.before = each.measure(variables[each.path])
+            each.owed = 0
         self._batches = self._batches or 1
         self._begins_pass = False
         self._was_replayed = True

@@ -4,9 +4,6 @@ A sum over a pass lives in such a variable, and no call of torch shows it. So th
 that looks at frames of the stack, as a debugger does. tests/attached/test_sums.py checks it.
 """
 
-from __future__ import annotations
-
-import ctypes
 import inspect
 import os
 import sys
@@ -33,7 +30,6 @@ class Variables:
 
     def __init__(self) -> None:
         self._frames: dict[CodeType, FrameType] = {}
-        self._read: dict[CodeType, Any] = {}
         frame = inspect.currentframe()
         while frame is not None:
             if is_own_file(frame.f_code.co_filename):
@@ -41,12 +37,12 @@ class Variables:
             frame = frame.f_back
 
     def __iter__(self) -> Iterator[tuple[Path, Any]]:
-        for code in self._frames:
-            yield from _walk((code,), self._names(code))
+        for code, frame in self._frames.items():
+            yield from _walk((code,), frame.f_locals)
 
     def __getitem__(self, path: Path) -> Any:
         """Return the value at `path`; None if there is none."""
-        value = self._names(path[0]).get(path[1]) if path[0] in self._frames else None
+        value = self._frames[path[0]].f_locals.get(path[1]) if path[0] in self._frames else None
         for key in path[2:]:
             value = _entries(value).get(key)
         return value
@@ -55,27 +51,13 @@ class Variables:
         if len(path) > 2:
             _entries(self[path[:-1]])[path[-1]] = value
             return
-        frame = self._frames[path[0]]
-        frame.f_locals[path[1]] = value
-        if sys.version_info < (3, 13):  # where a function's `f_locals` are a copy
-            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)
+        self._frames[path[0]].f_locals[path[1]] = value
 
     def describe(self, path: Path) -> str:
         """Name a variable, and the line at which its code waits."""
         name = ".".join(map(str, path[1:]))
         file = os.path.basename(path[0].co_filename)
         return f"`{name}` in the loop at {file}:{self._frames[path[0]].f_lineno}"
-
-    def close(self) -> None:
-        """Empty those copies, which would keep the tensors of this step alive during the next."""
-        for code, names in self._read.items():
-            if code.co_flags & inspect.CO_OPTIMIZED and isinstance(names, dict):
-                names.clear()
-
-    def _names(self, code: CodeType) -> Any:
-        if code not in self._read:
-            self._read[code] = self._frames[code].f_locals
-        return self._read[code]
 
 
 def name_of(path: Path) -> str:

@@ -15,8 +15,6 @@ values themselves are sent, and the receiver recognises them by their size. Valu
 finite, or that a codec cannot represent, do not decode to finite values, and are never mixed.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, fields

@@ -1,7 +1,5 @@
 """One interface for all codes, and the rule that chooses factors."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from decent.errors import ProtocolError

@@ -5,8 +5,6 @@ would depend on that order, and sums of integers do not. So a value is a multipl
 model is kept in pieces, in 32 bits for each value, or in 64 for a piece with a value beyond ±8.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Callable

@@ -11,8 +11,6 @@ codes of value k in 32 or 16 consecutive groups, from the lowest bit on, so that
 handle neighbouring values alike. A code's first bit means "negative", and its second "zero".
 """
 
-from __future__ import annotations
-
 import copy
 import gc
 import math

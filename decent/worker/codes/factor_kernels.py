@@ -5,8 +5,6 @@ that is in the cache. It takes four rows and four components at once, so that ea
 loads is used four times. For such thin products, that is about twice as fast as BLAS.
 """
 
-from __future__ import annotations
-
 import numba
 import numpy as np
 from numba import float32, int8, int32, int64

@@ -16,8 +16,6 @@ The payload has the rank of each block (uint16), their scales s (float32), and t
 each block as int8, compressed with deflate.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Sequence
@@ -70,7 +68,7 @@ class Factors(NamedTuple):
     def bounds(self) -> Array:
         """Return the largest product that each component can add to a value."""
         left, right = (np.abs(each).view(np.uint8).max(1) for each in (self.left, self.right))
-        return np.abs(self.weights.astype(np.int64)) * left * right  # type: ignore[no-any-return]
+        return np.abs(self.weights.astype(np.int64)) * left * right
 
 
 @dataclass(frozen=True, eq=False)

@@ -6,10 +6,8 @@ A loop works on the groups `first` to `end` of a vector, and releases the interp
 threads can share one vector. The loops check no bounds; their callers check all sizes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numba
 import numpy as np
@@ -18,15 +16,13 @@ from numba import float32, float64, int32, int64
 from decent.worker.slots import Array
 from decent.worker.wire.messages import GROUP
 
-Loop = TypeVar("Loop", bound=Callable[..., Any])
-
 
 def read_only(kind: Any) -> Any:
     """Return numba's type of a contiguous vector that is only read."""
     return numba.types.Array(kind, 1, "C", readonly=True)
 
 
-def compiled(
+def compiled[Loop: Callable[..., Any]](
     *signatures: tuple[Any, ...], may_reorder: bool = True, may_fuse: bool = False
 ) -> Callable[[Loop], Loop]:
     """Compile a loop at once, for these types of the arguments after the first two integers.
@@ -45,7 +41,7 @@ def compiled(
         numba.config.DISABLE_JIT = False
         try:
             return cast(Loop, numba.njit(typed, cache=True, **options)(loop))
-        except (RuntimeError, OSError):  # the compiled code cannot be stored
+        except RuntimeError, OSError:  # the compiled code cannot be stored
             return cast(Loop, numba.njit(typed, **options)(loop))
         finally:
             numba.config.DISABLE_JIT = was_disabled

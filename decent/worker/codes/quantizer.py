@@ -1,7 +1,5 @@
 """Numbers as integers of a few bits, with one scale for each block. Uses torch if it is loaded."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

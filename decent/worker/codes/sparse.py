@@ -10,8 +10,6 @@ Positions are Rice codes of their gaps: first the high parts of all gaps in unar
 bits, one plane after another. With 3 % of the values, that takes about 8 bits for each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Find the tensors in the pieces of a model, and divide it so that wide matrices stay whole."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Remembers the last contact with each peer, for a schedule that reacts to it."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Answers the questions of a schedule from what its worker knows (see `schedule.View`)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -5,8 +5,6 @@ and until the neighbours have nearly made as many steps, because the proof has o
 If that takes too long, the contacts are skipped and counted, and slow neighbours are left behind.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 

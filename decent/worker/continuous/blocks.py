@@ -12,8 +12,6 @@ Proposals are not repeated: losing one loses a little training, but the common m
 everywhere.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ catches up with the other's. Unless it is behind it keeps its parameters. Their 
 common model is then sent like any other, which averages the two sides once, by their weights.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

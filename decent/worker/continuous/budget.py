@@ -1,7 +1,5 @@
 """Choose the code and the size of each round of updates, within the bandwidth and CPU limits."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import NamedTuple

@@ -26,8 +26,6 @@ It gives up the exact sum: changes that are unsent when the correction begins ar
 the excess of a shortened step.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

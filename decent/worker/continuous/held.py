@@ -7,8 +7,6 @@ rest until half of its peers' updates from about the same time have come, or are
 Workers with different data hold nothing: their own changes are no estimate of their peers'.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

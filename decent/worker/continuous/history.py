@@ -6,8 +6,6 @@ peer has them. So an update that has reached one survivor reaches all: a worker 
 for too long asks a peer that has it.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections import deque

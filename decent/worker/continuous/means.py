@@ -21,8 +21,6 @@ merge is cheap (`Limits.merges_whole`), it takes the exact mean of all x_i inste
 unsent, it takes their mean on a coarse grid, which costs far fewer bits than sending all the rest.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace as replace_fields

@@ -1,7 +1,5 @@
 """Send model updates to peers, and track how long they keep the uplink busy."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

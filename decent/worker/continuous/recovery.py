@@ -14,8 +14,6 @@ A worker that has trained about as much as its source keeps its own parameters. 
 the new common model is then sent like any other, so the two sides are averaged.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

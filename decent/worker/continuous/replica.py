@@ -1,7 +1,5 @@
 """One worker's copy of the common model, its parameters next to it, and what its peers report."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field

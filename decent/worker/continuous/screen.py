@@ -12,8 +12,6 @@ direction, its change looks √k times too large. So its size is divided by √k
 judged, but not when it is the yardstick for others.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

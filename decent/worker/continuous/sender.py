@@ -8,8 +8,6 @@ After the last step, further rounds send what is left, for a limited time. A *fl
 after any step. If much is still unsent then, the workers take a mean of their models.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from functools import partial

@@ -16,8 +16,6 @@ of a step's samples. Sites that keep in step (see `lockstep`) have p_i ∝ their
 the share of the ticks in which they make a step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -17,8 +17,6 @@ plain mean would, and that is divided between two factors:
 experiments/methods has the measurements.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -5,8 +5,6 @@ the updates that follow the snapshot, and *adds* each run when it arrives. So no
 however long the transfer takes.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from decent.worker.codes.common import CommonModel

@@ -13,8 +13,6 @@ Their updates also differ much in size. The delay of a small one is mostly that 
 it, so the rate follows each delay only on the time scale of the longest updates.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

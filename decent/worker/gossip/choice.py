@@ -5,8 +5,6 @@ steps, the schedule and the round trip allow two rounds in that time, and the pr
 enough to gain by them.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

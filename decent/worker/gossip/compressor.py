@@ -1,7 +1,5 @@
 """A user's compressor, which takes the place of the signs in gossip and in round-based methods."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

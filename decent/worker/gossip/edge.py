@@ -16,8 +16,6 @@ send nearly the same in them, so they take turns. After a break in which the mod
 from z, it approaches them in the same way.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any, NamedTuple

@@ -14,8 +14,6 @@ An edge whose ends wait for each other (`step_wait`) has its round as soon as bo
 All such edges are then busy at once, so they take each piece in turn, which mixes twice as well.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext

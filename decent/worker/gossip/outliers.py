@@ -6,8 +6,6 @@ anything. While its steps are too large it has the weight 0: it follows its neig
 none of them. Like `means.screening`, this helps against mistakes, and not against a liar.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -13,8 +13,6 @@ The payload has a checksum of the values, and the exponent of the step for each 
 bit for each number that is set unless it is 0, and the other numbers in planes of bytes.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 import zlib
@@ -67,7 +65,8 @@ class RoundingGrid:
 
     def numbers_of(self, values: Array) -> Array:
         numbers: Array = (values / self._steps - self._nearest) * self._directions
-        return numbers[self._order].astype(np.int64)
+        ordered: Array = numbers[self._order]
+        return ordered.astype(np.int64)
 
     def values_of(self, numbers: Array) -> Array:
         values = np.empty(numbers.size)

@@ -5,8 +5,6 @@ finite is null in JSON, and NaN here: it means that the run has diverged, not th
 damaged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Any
 

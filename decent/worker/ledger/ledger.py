@@ -18,8 +18,6 @@ so an event that only one of the two reports is detected. The entry of an exchan
 the next exchange with that peer begins, or at the next balance.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager

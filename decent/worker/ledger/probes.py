@@ -11,8 +11,6 @@ matrices. The signs follow from the run's seed and the number of the chunk, so t
 the same ones, and none are stored or sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Literal
 

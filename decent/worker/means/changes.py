@@ -8,8 +8,6 @@ otherwise a copy that is kept here. The size of a change d of n values, made in 
 so it depends little on the size of a part or on the speed of a worker.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass

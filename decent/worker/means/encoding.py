@@ -1,8 +1,6 @@
 """How the chunks of one mean over all workers are sent: unchanged, rounded, or as rounded
 differences to an earlier mean."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from functools import cached_property

@@ -22,8 +22,6 @@ Parts are numbered through the run. A worker leaves out those that begin before 
 after its training ends; the others continue without it. They also do while it is silent.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field

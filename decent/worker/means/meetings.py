@@ -8,8 +8,6 @@ merge. Continuous means need one only if their common model lacks much.
 The mean is summed in the buffer of earlier values, which training does not need while it waits.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field

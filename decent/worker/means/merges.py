@@ -7,8 +7,6 @@ have left out each other. Otherwise the worker waits until all others have the r
 from them. So no return costs what was finished.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace

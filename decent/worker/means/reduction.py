@@ -27,8 +27,6 @@ result keeps it, contributes nothing to later trees, and says so (`Held`). The o
 a tree ask for this result (`Fetch`), and forward each chunk as it arrives.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections import deque
 from collections.abc import Callable, Container, Iterable

@@ -5,8 +5,6 @@ by round, with what the worker knows about its peers: which are dead, which are 
 without being neighbours, and which have started a mean before it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

@@ -24,8 +24,6 @@ same wrong direction in every mean. The verdict can also replace the outer step 
 one part of the model. All workers need to do the same, or their anchors would differ.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from statistics import median_high, median_low
 

@@ -1,7 +1,5 @@
 """The ways in which workers average, behind one interface: `base.Method`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from decent.worker.methods.base import AveragingMethod, WorkerParts

@@ -1,7 +1,5 @@
 """The interface of the averaging methods, with their shared code for meetings and the merge."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The method `all`: continuous means, which `worker.continuous` implements."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from decent.dynamics import check_continuous

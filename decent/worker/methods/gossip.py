@@ -1,7 +1,5 @@
 """The method `gossip`: exchanges in one bit, which `worker.gossip` implements."""
 
-from __future__ import annotations
-
 from decent.worker.codes.tensors import Tensors
 from decent.worker.continuous.shares import relative_weight
 from decent.worker.gossip.exchanges import EdgeGossip

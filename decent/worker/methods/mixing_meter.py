@@ -4,8 +4,6 @@ A gradient on a part of the batch is noisier, so Adam and clipping shorten its s
 that only pays while exchanges soon take the noise out again (see experiments/methods).
 """
 
-from __future__ import annotations
-
 import math
 
 HORIZON = 10

@@ -1,7 +1,5 @@
 """The methods that send whole models: `pairs`, `once`, `local-sgd` and `diloco`."""
 
-from __future__ import annotations
-
 import math
 
 from decent.schedule import EVERYONE, Never, takes_means

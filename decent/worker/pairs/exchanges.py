@@ -10,8 +10,6 @@ the same difference, and momentum would turn that into divergence on slow links.
 at once, the exchange of the worker with the lower number goes on.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping

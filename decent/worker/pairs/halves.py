@@ -4,8 +4,6 @@ torch is about ten times as fast as numpy here. A communicator that is a copy of
 process has torch loaded already, and one that has not need not load it for this.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

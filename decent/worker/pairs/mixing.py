@@ -3,8 +3,6 @@
 `exchanges` handles the order of messages, repeats and the state of peers.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ the parts, and announces a change for a step that nobody has reached. If it is l
 takes over. A worker without a part still runs through the steps, on the smallest batches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from statistics import median
 from typing import NamedTuple

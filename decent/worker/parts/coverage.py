@@ -1,7 +1,5 @@
 """Count the samples that no worker has trained on, from what each says it has really taken."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import pairwise
 

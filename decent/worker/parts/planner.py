@@ -1,7 +1,5 @@
 """Find the sizes of parts with which a step ends soonest, and decide whether a change pays."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator, Mapping
 from statistics import median_low

@@ -1,7 +1,5 @@
 """Compare a worker's step with those of its peers: who keeps up, and who is waited for."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import NamedTuple

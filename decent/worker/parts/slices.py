@@ -1,7 +1,5 @@
 """Turn the sizes of the workers' parts into indices of a batch."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ drifts. It is also corrected for the *width* of its batch, which is the number o
 after padding. A step's time is taken to grow with a power of that width, fitted to the parts.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from statistics import fmean

@@ -5,8 +5,6 @@ that, its steps show how the machine's speed changes, and so update the times of
 through the bases predicts sizes that were never tried.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Collection

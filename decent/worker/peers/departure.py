@@ -8,8 +8,6 @@ worker.
 With continuous means there are no exchanges: the worker sends what is left of its changes.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field

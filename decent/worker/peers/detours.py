@@ -8,8 +8,6 @@ lacks a link to the addressee passes that copy on towards it. The addressee answ
 which the copy has come, and all other messages follow.
 """
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """How a worker reads the parameters of its peers, if it has none or its own are behind."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

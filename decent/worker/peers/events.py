@@ -1,7 +1,5 @@
 """What the code about peers knows of a method: the events that it is told, and its exchanges."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Protocol
 

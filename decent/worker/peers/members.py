@@ -9,8 +9,6 @@ does no harm when it returns.
 The workers that a run begins with count as members before their records have come.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple

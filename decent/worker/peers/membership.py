@@ -15,8 +15,6 @@ Silence counts only while this worker listens. If its own heartbeat is late, its
 asleep, and the messages of its peers may still lie unread.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any

@@ -12,8 +12,6 @@ cuts an exchange between living workers short.
                has found; those on a detour; and a few dead members at a time, so that a split heals
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What a worker knows about its peers: connection, liveness, and the open exchanges with them."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence

@@ -14,8 +14,6 @@ it had stayed connected. That does not hold for divided batches, where both side
 Only living peers count, so a model is never behind one that is lost. What it lacked is noted.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Mapping

@@ -8,8 +8,6 @@ frame, and `place` says where it is. Nothing is pickled, every number in a heade
 within bounds, and nothing is allocated before its size has been checked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import reduce
 from operator import or_

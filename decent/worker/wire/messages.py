@@ -1,8 +1,6 @@
 """The messages between workers: small typed records, each with at most one payload, a chunk of a
 vector. `frames` has their format on the wire, and docs/protocol.md the specification."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import IntEnum
 from typing import Annotated, Any, NamedTuple

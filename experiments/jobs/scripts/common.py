@@ -1,7 +1,5 @@
 """The arguments, the data and the clock that the three scripts share."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

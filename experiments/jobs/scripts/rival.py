@@ -3,8 +3,6 @@
 The script wraps its model in DistributedDataParallel, and this file sets how that communicates.
 """
 
-from __future__ import annotations
-
 import runpy
 import sys
 from typing import Any

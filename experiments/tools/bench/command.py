@@ -4,8 +4,6 @@ Each measurement is a function in the module of its name in this package. The co
 the arguments of that function, in the same order.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 from collections.abc import Iterator, Mapping

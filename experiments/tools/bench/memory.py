@@ -4,8 +4,6 @@ All processes of a command count, also the launcher. A page that several process
 among them (PSS).
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

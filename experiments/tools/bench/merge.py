@@ -7,8 +7,6 @@
 The workers are those of a run, in virtual time. They do not train, and models are not compressed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ It trains an MLP with about so many parameters, and writes its threads and its t
 With MODEL, it saves the model there.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import sys

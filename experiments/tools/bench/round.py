@@ -5,8 +5,6 @@ go to and from a torch model. The *exchange* has both updates, the ledger, the m
 checksums and, for means, the check for outliers. Sockets and encryption are left out.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from contextlib import closing

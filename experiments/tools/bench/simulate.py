@@ -4,8 +4,6 @@
 and its peak memory are its own.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import time
 from collections.abc import Callable, Sequence

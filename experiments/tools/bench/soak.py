@@ -5,8 +5,6 @@ is time for. The memory and open files of each process are sampled, and the size
 What grows between the first two minutes and the end, except the journals, is a leak.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import time

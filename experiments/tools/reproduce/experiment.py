@@ -14,8 +14,6 @@ NAME.py, and a file NAME.toml with what run.toml and expect.toml would have.
 A check fails if its figure is missing or not a number. True counts as 1.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Mapping

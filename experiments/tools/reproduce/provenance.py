@@ -1,7 +1,5 @@
 """Identify the code that has produced a result, and keep results only for that code."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

@@ -5,8 +5,6 @@ run changes nothing. A full run that writes to the experiment's own folder also 
 its README.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

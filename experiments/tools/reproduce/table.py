@@ -4,8 +4,6 @@ A row is a dictionary. All rows have the same keys, which are the headings. Numb
 digits, None is a dash, and {"mean": …, "spread": …} is shown as mean ± spread.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

@@ -11,8 +11,6 @@ This needs root.
         bed.cut(0, 1)
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -5,8 +5,6 @@ its first host. A host without a lock was left behind by a process that was kill
 testbed removes it.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

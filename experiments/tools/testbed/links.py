@@ -3,8 +3,6 @@
 There is no socket and no clock here: packets and times are passed in.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

@@ -4,8 +4,6 @@ A bridge joins all hosts. Each host has a queue for every other one, with the pr
 link.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 

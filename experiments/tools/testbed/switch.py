@@ -8,8 +8,6 @@ TCP hands over up to 64 KiB at once, as to a network card that makes the packets
 a link that loses packets hands them over one by one, so that they are also lost one by one.
 """
 
-from __future__ import annotations
-
 import fcntl
 import heapq
 import os

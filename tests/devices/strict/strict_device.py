@@ -6,8 +6,6 @@ The device computes at once, in the calling thread. Copies on other streams run 
 own, over a bus of STRICT_BYTES_PER_S. Until one is complete, its target has NaN.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

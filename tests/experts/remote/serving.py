@@ -1,8 +1,6 @@
 """What the tests of remote experts share: a server in a thread or in a process of its own, and
 experts that are known functions."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,8 +1,6 @@
 """Files where they belong: each island has its own expert's, the caller the router's and no tensors
 of any expert."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

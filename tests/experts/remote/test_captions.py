@@ -1,8 +1,6 @@
 """Served experts with captions: each caption is sent once, and samples equal those of local
 experts."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Callers and expert hosts over real sockets: correct answers, and every kind of failure."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The file of expert hosts: valid ones are read, and others refused with one clear error."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

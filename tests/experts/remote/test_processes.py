@@ -1,7 +1,5 @@
 """`decent experts serve` with experts in three processes, one of which is killed."""
 
-from __future__ import annotations
-
 import signal
 import socket
 from collections.abc import Iterator

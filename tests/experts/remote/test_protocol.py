@@ -1,7 +1,5 @@
 """Messages are decoded unchanged, and anything else is a ProtocolError."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """No request delays the others: a server with the test's own connection and clock."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

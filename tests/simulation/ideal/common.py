@@ -3,8 +3,6 @@
 The reference carries out the definitions in `System` event by event.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import numpy as np

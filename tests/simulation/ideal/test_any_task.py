@@ -1,7 +1,5 @@
 """The ideal engine trains torch.nn models like the workers' own trainers, up to rounding."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -3,8 +3,6 @@
 This is tested for all methods, and for random methods, schedules, paces and graphs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

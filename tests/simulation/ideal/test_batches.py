@@ -1,7 +1,5 @@
 """Batches have every event once, no worker twice, and keep the order of each worker's events."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The drift of many workers equals the propagator of each, for any flow and any times."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The engine carries out the definitions in `System`, for any batches, tiles and windows."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

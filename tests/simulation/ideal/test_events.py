@@ -1,7 +1,5 @@
 """Events are the contacts and steps of a real run; superposed events are Poisson processes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from itertools import islice, pairwise

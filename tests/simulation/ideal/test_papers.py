@@ -5,8 +5,6 @@ are the exponents at which E|x_i − x̄|² decays without gradients, with and w
 The mean over many replicas agrees with them within its standard error.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Whole runs: recorded curves, and runs that are interrupted and resumed."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import signal

@@ -1,7 +1,5 @@
 """Measuring models during a run does not change their training."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Quadratic problems with a known optimum, and mixing matrices, for round-based methods."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import islice

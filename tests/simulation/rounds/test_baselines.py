@@ -1,7 +1,5 @@
 """CHOCO, SGP, quasi-global momentum, Epidemic Learning and RelaySGD do what their papers prove."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Methods converge to the optimum, at least as fast as their theory predicts."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

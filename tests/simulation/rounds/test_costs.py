@@ -1,7 +1,5 @@
 """Gradients and messages are counted exactly, and in the same way for all methods."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

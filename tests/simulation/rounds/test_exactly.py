@@ -1,7 +1,5 @@
 """Exact properties of each method: fixed points, equivalences and conserved quantities."""
 
-from __future__ import annotations
-
 import itertools
 
 import numpy as np

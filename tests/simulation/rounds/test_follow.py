@@ -1,7 +1,5 @@
 """Curves end when the budget is used up, and methods are found by name."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Round-based methods have the links, stragglers and codecs of a network simulation."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from itertools import count
 from typing import Any

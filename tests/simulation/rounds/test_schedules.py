@@ -1,7 +1,5 @@
 """Local SGD and DiLoCo: the round-based form and the schedule with a dynamics agree."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

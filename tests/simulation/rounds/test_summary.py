@@ -1,7 +1,5 @@
 """The summary of a simulation names the method and the graph that have run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

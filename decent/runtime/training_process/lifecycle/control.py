@@ -1,7 +1,5 @@
 """Act on requests from outside the script: to finish, leave, take a checkpoint, or stop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from decent.runtime.training_process.lifecycle.reporter import Reporter

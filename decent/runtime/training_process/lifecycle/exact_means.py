@@ -3,8 +3,6 @@
 Compressed updates are integers on one grid, and neighbouring values share a scale.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from torch.optim import Optimizer

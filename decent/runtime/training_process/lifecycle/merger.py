@@ -1,7 +1,5 @@
 """Merge the workers' models at the end of a training, and take further means over them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any

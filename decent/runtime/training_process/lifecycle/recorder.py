@@ -1,7 +1,5 @@
 """Record what a script gives to `decent.log`, as metrics of its own model or of the merged one."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Report a worker's status and result to the launcher."""
 
-from __future__ import annotations
-
 import math
 import time
 from typing import Any, cast

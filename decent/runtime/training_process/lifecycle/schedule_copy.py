@@ -3,8 +3,6 @@
 The schedule is pickled for the communicator's process. It is pickled again after 1, 2, 4, … steps.
 """
 
-from __future__ import annotations
-
 import inspect
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """End a worker's training, whether it has merged, has failed, or was asked to stop."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Tell the launcher what a site's rows mean, and whether it has a batch (see `launcher.sites`)."""
 
-from __future__ import annotations
-
 import gc
 from collections import defaultdict
 from contextlib import suppress

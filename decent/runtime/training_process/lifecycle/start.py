@@ -1,7 +1,5 @@
 """Connect a worker to its peers, and get it ready for its first step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The settings and the state of one worker during one training."""
 
-from __future__ import annotations
-
 import os
 from collections import UserList
 from collections.abc import Callable

@@ -1,12 +1,10 @@
 """The session of a worker without peers, which costs nothing, or of a rank of torch.distributed."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -22,7 +20,6 @@ from decent.worker import CheckpointSpan
 from decent.worker.wire import messages as m
 
 Vector = np.ndarray[Any, Any]
-T = TypeVar("T")
 
 
 class Session:
@@ -124,7 +121,7 @@ class Session:
         """Return the step after which the next checkpoint is due, given the `last` one."""
         return last + every if every else math.inf
 
-    def checkpoint(
+    def checkpoint[T](
         self, copy: Callable[[], T], last: CheckpointSpan
     ) -> tuple[T, CheckpointSpan | None]:
         """Snapshot the training state with `copy`, while the communicator snapshots its own.

@@ -4,8 +4,6 @@ The common model passes through the shared memory `base`, so it needs no further
 names the states of that memory.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

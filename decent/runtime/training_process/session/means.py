@@ -1,7 +1,5 @@
 """Take the merge and further means over all workers, through the communicator."""
 
-from __future__ import annotations
-
 import time
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The session of a worker that exchanges parameters with peers, through a communicator process."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -38,7 +36,7 @@ from decent.runtime.training_process.model_sync import (
     ParameterAccess,
 )
 from decent.runtime.training_process.optimizer_hooks import OptimizerHooks
-from decent.runtime.training_process.session.alone import Session, T, Vector
+from decent.runtime.training_process.session.alone import Session, Vector
 from decent.runtime.training_process.session.common_model import CommonModelAccess
 from decent.runtime.training_process.session.means import Means
 from decent.runtime.training_process.session.steps import StepEnd
@@ -304,7 +302,7 @@ class PeerSession(Session):
     def checkpoint_step(self, last: int, every: int) -> float:
         return self._shared.cut_step
 
-    def checkpoint(
+    def checkpoint[T](
         self, copy: Callable[[], T], last: CheckpointSpan
     ) -> tuple[T, CheckpointSpan | None]:
         self._communicator.send(commands.TakeCheckpoint())

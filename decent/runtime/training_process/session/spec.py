@@ -1,7 +1,5 @@
 """Collect what a communicator has to know from the configuration and the model."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """End a local step: synchronise the model, count the step, and wait where that pays."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable

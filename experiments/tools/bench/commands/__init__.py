@@ -4,8 +4,6 @@ Each time is the processor time of a new interpreter with all its descendants, o
 `parts.py` has the inputs and the commands, and `floors.py` the plain programs that set the floor.
 """
 
-from __future__ import annotations
-
 import compileall
 import ctypes
 import multiprocessing

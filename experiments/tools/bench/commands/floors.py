@@ -4,8 +4,6 @@ Each imports only what it needs, because imports count. Those for experts take d
 that the arithmetic is the same. The functions `write_…` make inputs.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

@@ -1,8 +1,6 @@
 """The parts of the benchmark. Each writes its input, `size` times the usual one, into a folder, and
 returns the ways to do its job there: the arguments of `python`, first those of the floor."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys
