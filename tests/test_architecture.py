@@ -29,11 +29,12 @@ LAYERS = [
     {"model", "transport"},
     {"learning", "merge_files"},
     {"runtime"},
+    {"integrations"},
     {"user_scripts"},
     {"process"},
     {"tasks"},
     {"simulation"},
-    {"integrations", "launcher", "observe"},
+    {"launcher", "observe", "real_rounds"},
     {"result"},
     {"execution", "experts"},
     {"plan", "sweep"},
@@ -54,7 +55,7 @@ RANK = {name: rank for rank, layer in enumerate(LAYERS) for name in layer}
 
 TORCH = {
     *("model", "learning", "merge_files", "tasks", "runtime", "user_scripts", "process"),
-    *("simulation", "experts", "integrations", "plan", "dev", "result"),
+    *("simulation", "real_rounds", "experts", "integrations", "plan", "dev", "result"),
 }
 BELOW_TORCH = ["topology", "schedule", "dynamics", "merge", "worker", "transport", "config"]
 

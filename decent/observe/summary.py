@@ -55,8 +55,8 @@ from decent.observe.unmerged import how_to_merge
 from decent.topology import Topology
 from decent.topology.summary import summarise_topology
 from decent.version import VERSION
+from decent.worker.codes.compressor import describe_large_error
 from decent.worker.contacts.ratio import MOST_SKIPPED
-from decent.worker.gossip.compressor import describe_large_error
 
 ENOUGH_DUE = 10
 """the number of scheduled exchanges from which completing none is a fault"""

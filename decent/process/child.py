@@ -60,7 +60,7 @@ from decent.system import children, helper, jobs
 from decent.system.files import BINARY, NO_LINKS
 from decent.system.locks import FamilyLock
 
-ROUND_BASED = "decent.simulation.rounds.launched:training"
+ROUND_BASED = "decent.real_rounds.training:training"
 """replaces `_local_steps` for a round-based method; it is in a folder above this one"""
 LOG_LOCK_S = 30.0
 """how long to wait for an earlier process of this worker to end"""

@@ -22,8 +22,8 @@ from decent.topology import Topology
 from decent.topology.capacity import CHUNK
 from decent.worker import Limits, RunSettings
 from decent.worker.codes import codecs
+from decent.worker.codes.compressor import Compressed
 from decent.worker.context import SiteLimits
-from decent.worker.gossip.compressor import Compressed
 
 REMOTE_KIB = CHUNK * 4 // 1024
 """size of a chunk between machines. Other messages, heartbeats among them, wait while one is

@@ -22,8 +22,8 @@ from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
 from decent.inputs.script import Script
 from decent.model.model_file import load_state
+from decent.real_rounds.trial import check_own_row
 from decent.simulation import rounds
-from decent.simulation.rounds.trial import check_own_row
 from decent.topology import family, varying
 from launcher import own_methods
 from launcher.jobs import KillAt

@@ -20,7 +20,7 @@ from decent.dynamics import Dynamics, PlainGossip
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
 from decent.runtime.shared import answers, commands
-from decent.runtime.shared.communicator_process import A, CommunicatorSpec, encode, start
+from decent.runtime.shared.communicator_process import CommunicatorSpec, encode, start
 from decent.schedule import Poisson, Schedule
 from decent.topology import Topology
 from decent.worker import Limits, RunSettings
@@ -92,7 +92,7 @@ class Node:
         given = None if vector is None else vector.tobytes()
         self.say(commands.TakeMean(round, weight, given))
 
-    def hear(self, kind: type[A]) -> A:
+    def hear[A](self, kind: type[A]) -> A:
         """Return the next answer, which has to be of this `kind`."""
         assert self.line.poll(PATIENCE_S), f"worker {self.me}: not a word, expected {kind}"
         said = answers.decode(self.line.recv_bytes())

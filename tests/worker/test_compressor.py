@@ -12,7 +12,7 @@ from decent.schedule import Poisson
 from decent.simulation.rounds.encoding import RowEncoding
 from decent.testing import Cluster, StepClock, cluster
 from decent.topology import family
-from decent.worker.gossip.compressor import Compressed
+from decent.worker.codes.compressor import Compressed
 from decent.worker.slots import Array
 
 from .test_gossip import LIMITS, assert_edges_agree, learn, spread

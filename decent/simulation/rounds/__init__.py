@@ -12,7 +12,8 @@ by a sparse matrix and advances a clock for each worker. In a real process it ha
 *parcels* through the communicator (`worker/parcels.py`), so encryption, relays, heartbeats and the
 final merge are those of any run. Both encode with the same code, and so count the same bytes. A
 method that reads other rows would silently be another one with a single row. So before a launch, a
-user's method is tried on a small problem in which all other rows are NaN (`trial.py`).
+user's method is tried on a small problem in which all other rows are NaN
+(`real_rounds/trial.py`).
 """
 
 from collections.abc import Callable

@@ -12,8 +12,8 @@ from torch import Tensor
 
 from decent.errors import ProtocolError
 from decent.worker.codes.codecs import Array, Codec, DType, EncodedChunk, Sign, TopK
+from decent.worker.codes.compressor import Compressed, describe_large_error
 from decent.worker.codes.tensors import Shapes, Tensors
-from decent.worker.gossip.compressor import Compressed, describe_large_error
 
 POSITION = np.dtype(np.uint32)
 SIGN_BLOCK = 256

@@ -29,12 +29,12 @@ from decent.worker.codes import dense, sparse
 from decent.worker.codes.codecs import Codec
 from decent.worker.codes.coder import Coded, Coder
 from decent.worker.codes.common import LARGEST, UNIT, CommonModel, Vector
+from decent.worker.codes.compressor import Compressed, describe_large_error
 from decent.worker.codes.dense import Changes
 from decent.worker.codes.sparse import SparseVector
 from decent.worker.codes.tensors import Tensors
 from decent.worker.contacts.history import SAMPLE
 from decent.worker.context import Context
-from decent.worker.gossip.compressor import Compressed, describe_large_error
 from decent.worker.slots import Array, Slots
 from decent.worker.wire import messages as m
 from decent.worker.wire.frames import largest_frame

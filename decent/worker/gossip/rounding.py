@@ -24,9 +24,9 @@ import numpy as np
 
 from decent.worker.codes.codecs import RAW_DEFLATE, DType, EncodedChunk
 from decent.worker.codes.common import LARGEST, UNIT, CommonModel
+from decent.worker.codes.mean_chunks import MeanEncoding
 from decent.worker.continuous.replica import Replica
 from decent.worker.gossip.exchanges import EdgeGossip
-from decent.worker.means.encoding import MeanEncoding
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 from decent.worker.wire.messages import GROUP

@@ -33,8 +33,8 @@ import numpy as np
 
 from decent.dynamics.outer import ANCHOR, MOMENTUM
 from decent.worker.codes.codecs import Codec
+from decent.worker.codes.mean_chunks import MeanEncoding
 from decent.worker.means.changes import ModelChangeMonitor
-from decent.worker.means.encoding import MeanEncoding
 from decent.worker.means.reduction import FIRST_MEAN, TreeAllReduce
 from decent.worker.means.reductions import AllReduceRounds
 from decent.worker.slots import Array, Slots, copy_in_slices

@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from decent.worker.means.encoding import MeanEncoding
+from decent.worker.codes.mean_chunks import MeanEncoding
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.means.reductions import AllReduceRounds
 from decent.worker.progress import ProgressTracker

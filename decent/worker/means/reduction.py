@@ -40,10 +40,10 @@ from msgspec.structs import replace
 
 from decent.topology import Topology
 from decent.topology.healing import HealingGraph
+from decent.worker.codes.mean_chunks import MeanEncoding
 from decent.worker.context import Context
 from decent.worker.flow import MIN_WINDOW, ChunkStream
 from decent.worker.means import screening
-from decent.worker.means.encoding import MeanEncoding
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 

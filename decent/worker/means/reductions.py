@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from decent.errors import DeclaredDead, ModelError, NoOtherWorker
+from decent.worker.codes.mean_chunks import MeanEncoding
 from decent.worker.context import Context
 from decent.worker.flow import ChunkStream
-from decent.worker.means.encoding import MeanEncoding
 from decent.worker.means.reduction import Graph, TreeAllReduce
 from decent.worker.peers.peer import Peer, Peers
 from decent.worker.slots import Array

@@ -8,8 +8,8 @@ from decent.dynamics import Dynamics
 from decent.schedule import Schedule
 from decent.topology import Topology
 from decent.topology.healing import HealingGraph
+from decent.worker.codes.mean_chunks import MeanEncoding
 from decent.worker.context import Context
-from decent.worker.means.encoding import MeanEncoding
 from decent.worker.means.meetings import MEETINGS, Meetings
 from decent.worker.means.merges import FinalAllReduces, RunningMeans
 from decent.worker.means.reduction import FIRST_MEAN, TreeAllReduce

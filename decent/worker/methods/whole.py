@@ -3,7 +3,7 @@
 import math
 
 from decent.schedule import EVERYONE, Never, takes_means
-from decent.worker.means.encoding import MeanEncoding
+from decent.worker.codes.mean_chunks import MeanEncoding
 from decent.worker.means.intervals import PeriodicAveraging
 from decent.worker.means.reduction import FIRST_MEAN, TreeAllReduce
 from decent.worker.methods.base import LEAST_WEIGHT, AveragingMethod, WorkerParts

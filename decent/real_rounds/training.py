@@ -26,14 +26,14 @@ from decent.learning.step_timer import StepTimer
 from decent.learning.trainer import torch_seed
 from decent.model.vector import Layout, load_vector, to_vector
 from decent.process.curve import CurveRecorder, MeasuredGossip
+from decent.real_rounds.channel import RealChannel
+from decent.real_rounds.trial import check_own_row
 from decent.runtime.training_process.method import ExchangeMethod
 from decent.runtime.training_process.session import PeerSession
 from decent.schedule import Never
 from decent.simulation import round_names, rounds
 from decent.simulation.rounds.problem import Method, Problem, rounds_to_record
-from decent.simulation.rounds.real import RealChannel
 from decent.simulation.rounds.run import check_averaging, mixing_matrices, summarise_graph
-from decent.simulation.rounds.trial import check_own_row
 from decent.topology import Topology
 from decent.transport.configured import make_codec
 from decent.worker.codes import codecs

@@ -1,0 +1,1 @@
+"""Runs the round-based methods of `decent.simulation.rounds` between real processes."""
