@@ -2,6 +2,7 @@
 
 import os
 import pickle
+import re
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -11,7 +12,8 @@ import pytest
 
 import decent
 from decent.config import load as load_config
-from decent.errors import TaskError, UntrustedCode
+from decent.config.objects import with_names
+from decent.errors import ConfigError, TaskError, UntrustedCode
 from decent.execution import make_plan
 from decent.inputs.finder import load_object
 from decent.launcher.resume import check_trusted
@@ -101,3 +103,21 @@ def test_a_run_is_named_after_the_task_that_it_trains(
 def test_a_compressor_in_a_copied_folder_needs_trust(tmp_path: Path) -> None:
     with pytest.raises(UntrustedCode, match=r"stranger\.py:Signs"):
         check_trusted(tmp_path, load_config(None, ["compressor=stranger.py:Signs"]))
+
+
+def test_bytecode_of_another_python_is_refused_until_its_source_is_given(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Mine:
+        def seven(self) -> int:
+            return 7
+
+    monkeypatch.setattr(Path, "home", lambda: tmp_path)
+    reference = with_names({"schedule": Mine()})["schedule"]
+    assert load_object(reference, TaskError).seven() == 7
+    loader = Path(reference.rpartition(":")[0])
+    loader.write_text(re.sub(r"python3\d+\.zip", "python311.zip", loader.read_text()))
+    with pytest.raises(ConfigError, match=r"Mine is stored as code of Python 3\.11"):
+        load_object(reference, TaskError)
+    loader.write_text("class Mine:\n    def seven(self): return 7\nMine = Mine()")
+    assert load_object(reference, TaskError).seven() == 7

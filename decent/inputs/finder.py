@@ -21,6 +21,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from decent.compat.objects import check_bytecode
 from decent.errors import InputError, did_you_mean
 from decent.inputs import trust
 from decent.inputs.trust import is_import_path
@@ -89,6 +90,8 @@ def load_object(reference: str, error: type[InputError], kind: str = "") -> Any:
     Raises `error` if it cannot be loaded.
     """
     module, _, attribute = reference.rpartition(":")
+    if module.endswith(".py"):
+        check_bytecode(Path(module))
     try:
         found = getattr(_import_module_or_file(module), attribute)
     except Exception as cause:
