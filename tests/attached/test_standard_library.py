@@ -22,12 +22,13 @@ toy.note(same=sorted((str(folder), files) for folder, _, files in out.walk()))
 assert len([*out.glob("*/model.pt")]) == 2
 """
 FORK_SERVER = """
-import multiprocessing
+import multiprocessing, toy
 assert multiprocessing.get_start_method() == "forkserver"
+del toy.FORKED["multiprocessing_context"]
 """
 SCRIPTS = {
     "lists its output": Habits().script() + LISTS,
-    "loader processes": Habits(sampler="processes").script() + FORK_SERVER,
+    "loader processes": FORK_SERVER + Habits(sampler="processes").script(),
 }
 
 

@@ -54,7 +54,8 @@ class Shuffled:
 splits = np.random.default_rng()
 for fold, (processes, MAKES_NEW) in enumerate([(0, False), (0, True), (1, False), (1, True)]):
     toy.note(split=[draw(), splits.random()])
-    loader = toy.data.DataLoader(Augmented(), 8, sampler=Shuffled(fold % 2), num_workers=processes)
+    options = toy.FORKED if processes else {}
+    loader = toy.data.DataLoader(Augmented(), 8, sampler=Shuffled(fold % 2), **options)
     model = toy.Sums()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     for epoch in range(3):
@@ -71,6 +72,32 @@ for fold, (processes, MAKES_NEW) in enumerate([(0, False), (0, True), (1, False)
             np.random.default_rng()  # as a library does that draws a plot
 name = os.path.basename(tempfile.mkdtemp(dir="."))
 toy.note(secret=[name, os.urandom(8).hex(), secrets.token_hex(), str(uuid.uuid4())])
+"""
+NEW_PROCESSES = """
+IMPORTED = {name: make() for name, make in MAKERS.items()}
+
+class Augmented(toy.data.Dataset):
+    def __init__(self):
+        self.rows = toy.rows(32)
+        self.pickled = np.random.default_rng()
+    def __len__(self):
+        return 32
+    def __getitem__(self, index):
+        kept = {f"kept {name}": each() for name, each in IMPORTED.items()}
+        return self.rows[index] | {"noise": kept | {"pickled": self.pickled.random()}}
+
+if __name__ == "__main__":
+    loader = toy.data.DataLoader(Augmented(), 8, num_workers=1)
+    model = toy.Sums()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for epoch in range(2):
+        for batch in loader:
+            noise = {name: each.tolist() for name, each in batch.pop("noise").items()}
+            if len(batch["i"]) < 8:
+                toy.note(augmented=noise)
+            optimizer.zero_grad()
+            model(**batch)["loss"].backward()
+            optimizer.step()
 """
 
 
@@ -94,6 +121,17 @@ def test_splits_and_samplers_are_common_and_augmentations_are_not(project: Proje
     assert len(noted("augmented")) > 16
     assert not numbers_in(noted("augmented", 0)) & numbers_in(noted("augmented", 1))
     assert not {*noted("secret", 0)[0]} & {*noted("secret", 1)[0]}
+
+
+@pytest.mark.real
+def test_no_augmentation_repeats_in_processes_that_import_the_script(project: Project) -> None:
+    """That is how Python starts a loader's processes by default."""
+    both = Comparison(project, SOURCES + NEW_PROCESSES)
+    both.run_together(2)
+    notes = both.together.noted("augmented")
+    numbers = [number for note in notes for each in note.values() for number in each]
+    assert len(notes) > 8
+    assert len({*numbers}) == len(numbers)
 
 
 @pytest.mark.long

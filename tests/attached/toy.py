@@ -53,6 +53,10 @@ class Stream(data.IterableDataset):
         return SAMPLES
 
 
+FORKED = {"num_workers": 1, "multiprocessing_context": "fork"}
+"""a loader's process that needs no `if __name__ == "__main__"`, and does not import torch again"""
+
+
 def loader(sampler, size):
     given = rows()
     options = {
@@ -60,7 +64,7 @@ def loader(sampler, size):
         "shuffled": {"shuffle": True},
         "weighted": {"sampler": data.WeightedRandomSampler([1.0] * SAMPLES, SAMPLES, False)},
         "subset": {"sampler": data.SubsetRandomSampler(range(13, SAMPLES))},
-        "processes": {"shuffle": True, "num_workers": 1, "persistent_workers": True},
+        "processes": {"shuffle": True, "persistent_workers": True, **FORKED},
     }
     if sampler == "stream":
         return data.DataLoader(Stream(), size)

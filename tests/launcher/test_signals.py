@@ -126,7 +126,8 @@ STEADY = (
     + """
 import os
 loader = torch.utils.data.DataLoader(
-    range(60), num_workers=1, worker_init_fn=lambda _: print("loader", os.getpid(), flush=True)
+    range(60), num_workers=1, multiprocessing_context="fork",
+    worker_init_fn=lambda _: print("loader", os.getpid(), flush=True),
 )
 for _, _ in zip(range(gossip.steps, 60), loader):
     optimizer.step()

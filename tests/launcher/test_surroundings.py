@@ -76,7 +76,8 @@ gc.disable()
 cycle = Pinned()
 cycle.itself = cycle
 del cycle
-[*torch.utils.data.DataLoader([0], num_workers=1, worker_init_fn=lambda _: gc.collect())]
+forked = dict(num_workers=1, multiprocessing_context="fork")
+[*torch.utils.data.DataLoader([0], worker_init_fn=lambda _: gc.collect(), **forked)]
 gc.collect()
 """
     log = project.launch(script + LOOP, 1).log(0)

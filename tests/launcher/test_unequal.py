@@ -104,7 +104,9 @@ with decent"""
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "options", [{"num_workers": 1}, {"shuffle": True, "sizes": [3, 5, 4]}], ids=["ahead", "sizes"]
+    "options",
+    [{"num_workers": 1, "multiprocessing_context": "fork"}, {"shuffle": True, "sizes": [3, 5, 4]}],
+    ids=["ahead", "sizes"],
 )
 def test_fast_workers_take_more_of_each_epoch(job: Job, options: dict[str, Any]) -> None:
     outcome = job.run(config(3), EPOCHS, [f"{[FAST_S, FAST_S, SLOW_S]}", json.dumps(options)])

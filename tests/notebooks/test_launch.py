@@ -119,7 +119,7 @@ NEEDS_A_BROWSER_OR_A_FORK = [
     "class Numbers(torch.utils.data.Dataset):\n"
     "    def __len__(self): return 2\n"
     "    def __getitem__(self, i): return FACTOR * i",
-    "for method in ('fork', 'spawn'):\n"
+    "for method in ('fork', 'forkserver', 'spawn'):\n"
     "    [batch] = torch.utils.data.DataLoader(Numbers(), 2, num_workers=1,\n"
     "        collate_fn=lambda values: Batch(values), multiprocessing_context=method)\n"
     "    print('RESULT', batch == Batch([0, 3]))",
