@@ -4,6 +4,7 @@ Property tests draw the same examples each time, so that a pass is a pass; `EXAM
 searches further, at random.
 """
 
+import atexit
 import gc
 import os
 import socket
@@ -44,6 +45,7 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         gc.freeze()
+        atexit.register(gc.unfreeze)  # or triton would report its objects as leaked
         gc.enable()
 
 

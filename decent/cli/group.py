@@ -1,6 +1,5 @@
 """The class of decent's command groups: it prints errors in one line and sets the exit code."""
 
-import atexit
 import gc
 import io
 import sys
@@ -27,7 +26,6 @@ class CommandGroup(click.Group):
     def __call__(self, *args: Any, **extra: Any) -> Any:
         """Run as this process's program, with few searches for garbage in its libraries."""
         gc.set_threshold(*gc.get_threshold()[:2], FULL_COLLECTION_AFTER)
-        atexit.register(gc.freeze)  # skips the search at the end, unless `finder` loads user code
         return super().__call__(*args, **extra)
 
     def list_commands(self, ctx: click.Context) -> list[str]:

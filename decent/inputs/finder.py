@@ -9,8 +9,6 @@
 installed wheel.
 """
 
-import atexit
-import gc
 import importlib
 import importlib.util
 import inspect
@@ -108,8 +106,6 @@ def _import_module_or_file(name: str) -> ModuleType:
 
     A file runs once in a process, and again whenever its content has changed.
     """
-    if not name.startswith("decent."):
-        atexit.unregister(gc.freeze)  # the last collection closes files that the user left open
     if not name.endswith(".py"):
         if str(Path.cwd()) not in sys.path and "" not in sys.path:
             sys.path.insert(0, str(Path.cwd()))  # as `python -m` would
