@@ -66,7 +66,13 @@ def table(n):
 
 def traced(n):
     layer = lib("torch").nn.PReLU(init=n)
-    return lib("torch").jit.trace(layer, layer.weight.detach())
+    return lib("torch").jit._trace.trace(layer, layer.weight.detach())
+
+
+def read_traced(path):
+    """TorchScript has public names only up to torch 2.15."""
+    with open(path, "rb") as file:
+        return lib("torch").jit._serialization.load(file).weight.item()
 
 
 COPY = ["cmd", "/c", "copy"] if WINDOWS else ["cp"]
@@ -98,7 +104,7 @@ LIBRARIES = {
         lambda p, n: lib("torch").save(obj=lib("torch").tensor(n), f=p),
         lambda p: lib("torch").load(p, mmap=True),
     ),
-    "jit": (lambda p, n: traced(n).save(p), lambda p: lib("torch").jit.load(p).weight.item()),
+    "jit": (lambda p, n: traced(n).save(p), read_traced),
     "safetensors": (
         lambda p, n: lib("safetensors.numpy").save_file({"n": array(n)}, p),
         lambda p: lib("safetensors.torch").load_file(p)["n"],

@@ -70,9 +70,9 @@ parameters, rate = [*model.parameters()], 0.01
 if sys.argv[1] == "differ":
     parameters, rate = [*parameters, head], 0.01 * (me + 1)
 elif sys.argv[1] == "script":
-    model = torch.jit.script(model)
+    model = torch.jit._script.script(model)
 else:
-    model = torch.jit.trace(model, torch.randn(8, 4))
+    model = torch.jit._trace.trace(model, torch.randn(8, 4))
 optimizer = torch.optim.SGD(parameters, lr=rate)
 with decent.Gossip(model, optimizer) as gossip:
     for _ in range(30):
@@ -97,6 +97,7 @@ def test_the_summary_names_the_differences(job: Job) -> None:
 @pytest.mark.real
 @pytest.mark.parametrize("how", ["script", "trace"])
 def test_a_torchscript_model_is_merged(job: Job, how: str) -> None:
+    """TorchScript has public names only up to torch 2.15."""
     outcome = job.run(config(2), SCRIPT, [how])
     assert (outcome["faults"], outcome["merged_among"]) == ([], [0, 1])
     assert not any(each.get("notices") for each in outcome["results"])

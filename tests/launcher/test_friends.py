@@ -60,11 +60,12 @@ with decent.Gossip(model, optimizer, steps=steps) as gossip:
 STRANGER = """
 import sys
 from decent.transport.relay import has_other_token
-from decent.transport.rendezvous_server import RendezvousClient, Request
+from decent.transport.rendezvous_server import RendezvousClient, RendezvousRequest
 
 host, port = sys.argv[1], 29400
 for token in ("", "a guess"):
-    response = RendezvousClient(host, port, token).ask(Request("run", (1,), "stranger", text="x"))
+    request = RendezvousRequest("run", (1,), "stranger", text="x")
+    response = RendezvousClient(host, port, token).ask(request)
     assert response.refused and not response.texts and not response.occupied_by
     assert has_other_token(host, port, token)
 print("has got nothing")

@@ -32,10 +32,10 @@ entrance.close()
 """
 ASK = """
 import sys
-from decent.transport.rendezvous_server import RendezvousClient, Request
+from decent.transport.rendezvous_server import RendezvousClient, RendezvousRequest
 
 host, port = sys.argv[1].split(":")
-print(RendezvousClient(host, int(port), "secret").ask(Request("run", (), "")).refused)
+print(RendezvousClient(host, int(port), "secret").ask(RendezvousRequest("run", (), "")).refused)
 """
 PROTOCOLS = {"UPnP": {"nat_pmp": False}, "NAT-PMP": {"upnp": False}}
 

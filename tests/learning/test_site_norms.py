@@ -196,7 +196,7 @@ def test_copies_are_plain_models(make: Make) -> None:
     model, x = sites.models[0], sites.batches[0]
     stored = pickle.dumps(model)
     assert b"decent" not in stored
-    for each in copy.deepcopy(model), pickle.loads(stored), torch.jit.script(model):
+    for each in copy.deepcopy(model), pickle.loads(stored), torch.jit._script.script(model):
         assert_close(each(x), sites.plain(x))
     with pytest.raises(ValueError, match="more than 1 value"):
         model(x[:1, :, :1])

@@ -123,13 +123,13 @@ NEEDS_A_BROWSER_OR_A_FORK = [
     "    [batch] = torch.utils.data.DataLoader(Numbers(), 2, num_workers=1,\n"
     "        collate_fn=lambda values: Batch(values), multiprocessing_context=method)\n"
     "    print('RESULT', batch == Batch([0, 3]))",
-    "@torch.jit.script\ndef double(x): return 2 * x",
+    "@torch.jit._script.script\ndef double(x): return 2 * x",
 ]
 
 
 def test_bars_are_text_and_loaders_get_the_classes_of_the_notebook() -> None:
     assert launch([*NEEDS_A_BROWSER_OR_A_FORK, SETUP, LOOP], 1).ok, log(0)
-    assert results_in(log(0)) == ["RESULT True"] * 2
+    assert results_in(log(0)) == ["RESULT True"] * 3
     assert "bar: 100%" in log(0)
 
 

@@ -322,7 +322,7 @@ from decent.topology import family
 from decent.runtime.shared import answers
 from runtime.nodes import Node
 node = Node(1, family("ring", 3), np.ones(10, np.float32), Path({folder!r}))
-node.hear(answers.Ready)
+node.hear(answers.CommunicatorReady)
 print(node.process.pid, flush=True)
 time.sleep(600)
 """
