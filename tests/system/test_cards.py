@@ -9,7 +9,6 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-import torch
 from cli.conftest import decent
 
 from decent import config as configs
@@ -159,12 +158,12 @@ def test_the_cards_that_a_script_chooses_are_divided(
         assert cards.visible_gpus() == seen
 
 
-@pytest.mark.skipif(bool(torch.version.cuda or torch.version.hip), reason="needs a CPU build")
 def test_a_torch_without_cuda_is_named_under_wsl(
     install: Install, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """There is no /dev/nvidia0, and nvidia-smi need not be on the PATH."""
     install(1)
+    os.environ |= imitate_cards(Path.cwd(), 1, "torch.version.cuda = torch.version.hip = None")
     os.environ["PATH"] = "nowhere"
     monkeypatch.setattr(cards, "WSL_PROGRAMS", str(Path.cwd()))
     assert "is built without CUDA" in machine._check_devices(Config()).remedy
