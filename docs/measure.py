@@ -17,7 +17,6 @@ COMMANDS = {
     "memory": ["python -m experiments bench memory -n 4 --averaging gossip --steps 3"],
     "cards": ["python tests/attached/time_cards.py"],
     "statuses": ["python tests/machine/traffic.py"],
-    "come-and-go": ["python examples/come_and_go.py"],
     "demo": ["python examples/demo.py"],
     "experts": ["python examples/diffusion_experts.py clothes-unet"],
     "simulators": ["python -m experiments bench simulate -n 100 -n 1000"],

@@ -1,18 +1,16 @@
-"""Make the tables of messages, files and methods from their declarations in the code."""
+"""Make the tables of keys, metrics and methods from their declarations in the code."""
 
 import ast
 import inspect
 import textwrap
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
-from pathlib import Path
 from typing import Any
 
 from decent import config
 from decent.config.averaging import DEFAULTS
-from decent.files import records, run_folder
+from decent.files import records
 from decent.observe.metrics import METRICS
-from decent.worker.wire import messages
 
 
 def markdown(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -21,26 +19,15 @@ def markdown(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def descriptions(definition: Any) -> dict[str, str]:
-    """Return the names that a class or function assigns, each with the string below it."""
+    """Return the names that a class assigns, each with the string below it."""
     body = ast.parse(textwrap.dedent(inspect.getsource(definition))).body[0].body
     found = {}
     for statement, below in pairwise([*body, ast.Pass()]):
         if isinstance(statement, ast.Assign | ast.AnnAssign):
             target = statement.targets[0] if isinstance(statement, ast.Assign) else statement.target
             text = below.value.value if isinstance(below, ast.Expr) else ""
-            found[ast.unparse(target).removeprefix("self.")] = text
+            found[ast.unparse(target)] = text
     return found
-
-
-def table_of_messages(*kinds: str) -> str:
-    classes = {each.__struct_config__.tag: each for each in messages.message_classes()}
-    shared = messages.ReduceMessage.__struct_fields__  # the page names these once
-
-    def row(kind: str) -> list[str]:
-        fields = [f"`{name}`" for name in classes[kind].__struct_fields__ if name not in shared]
-        return [f"`{kind}`", ", ".join(fields), classes[kind].__doc__]
-
-    return markdown(["kind", "further fields", "meaning"], map(row, kinds))
 
 
 def table_of_keys(record: str) -> str:
@@ -51,15 +38,6 @@ def table_of_keys(record: str) -> str:
         assert record == "WorkerResult", f"{record} does not describe {others}"
         rows.append([", ".join(others), "as in the summary"])
     return markdown(["key", "meaning"], rows)
-
-
-def table_of_files(owner: str) -> str:
-    top = Path("folder")
-    folder = run_folder.RunFolder(top) if owner == "run" else run_folder.WorkerFolder(top, 0)
-    texts = descriptions(type(folder).__init__)
-    paths = {key: each for key, each in vars(folder).items() if isinstance(each, Path)}
-    rows = [[f"`{path.name}`", texts[key]] for key, path in paths.items() if path != top]
-    return markdown(["name", "content"], rows)
 
 
 def table_of_metrics() -> str:

@@ -50,13 +50,6 @@ def table_of_rivals() -> str:
     return reference.markdown(("", *uplinks), ([name, *each] for name, each in entries.items()))
 
 
-def stored_summary() -> str:
-    """Return the machines and the account of the run in which they come and go."""
-    output = (ROOT / "docs/results/come-and-go.txt").read_text()
-    lines = output[output.index("machine ") : output.index("on average")]
-    return f"```text\n{lines}```\n"
-
-
 def table(root: str, name: str = "") -> str:
     """Return the settings in one table of a configuration, as Markdown."""
     every = all_settings(root)
@@ -83,11 +76,8 @@ TABLES = {
     "settings": table,
     "methods": table_of_methods,
     "rivals": table_of_rivals,
-    "summary": stored_summary,
     "defaults": reference.table_of_defaults,
-    "messages": reference.table_of_messages,
     "keys": reference.table_of_keys,
-    "files": reference.table_of_files,
     "metrics": reference.table_of_metrics,
 }
 

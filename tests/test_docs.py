@@ -24,7 +24,6 @@ from decent.learning.task import option_names
 from decent.observe import summarise
 from decent.sweep.file import SweepFile
 from decent.topology import family
-from decent.worker.wire.messages import message_classes
 
 ROOT = Path(__file__).resolve().parents[1]
 FOLDERS = ("docs", "launch", "topologies", "experiments", "experiments/*")
@@ -215,12 +214,6 @@ def test_the_summary_is_documented() -> None:
     worker = summary["workers"][0]
     names = {*summary, *summary["topology"], *worker, *worker["exchanges"]}
     assert {name for name in names if f"`{name}`" not in page} == set()
-
-
-def test_every_message_is_in_one_table() -> None:
-    tables = re.findall(r"<!-- messages: (.*) -->", (ROOT / "docs" / "protocol.md").read_text())
-    kinds = [each.__struct_config__.tag for each in message_classes()]
-    assert sorted(" ".join(tables).split()) == sorted(kinds)
 
 
 def test_the_trace_is_documented() -> None:
