@@ -29,7 +29,7 @@ def check_file(path: Path, *, replace: bool = False, option: str = "-o") -> None
         if path.is_dir():
             message = f"{option} {path} is a folder, and the output is a file"
             raise ConfigError(message, remedy=another)
-        if path.exists() and not replace:
+        if _exists(path) and not replace:
             message = f"{option} {path}: this file exists already"
             raise ConfigError(message, remedy=f"remove it, or {another}")
         _try_creating_file(path.parent, f".{path.name}.")
@@ -41,7 +41,7 @@ def check_folder(path: Path, *, replace: bool = False) -> None:
     The folder need not exist. With `replace`, it may have files in it.
     """
     with explaining_write_errors(path):
-        if path.exists() and not path.is_dir():
+        if _exists(path) and not path.is_dir():
             message = f"-o {path} is a file, and the output is a folder"
             raise ConfigError(message, remedy="choose a new or an empty folder for -o")
         if path.is_dir() and not replace and any(path.iterdir()):
@@ -74,11 +74,19 @@ def check_run_folder(path: Path) -> None:
     raise ConfigError(f"-o {path}: files there cannot be extended and read at once", remedy=remedy)
 
 
+def _exists(path: Path) -> bool:
+    """Like `Path.exists`, but raise OSError if the system cannot tell, as for too long a name."""
+    with suppress(FileNotFoundError, NotADirectoryError, ValueError):
+        path.stat()
+        return True
+    return False
+
+
 def _try_creating_file(folder: Path, prefix: str) -> None:
     """Create and remove a file with this `prefix` in `folder`, or in the nearest that exists."""
     if "\0" in f"{folder}{prefix}":
         raise OSError("the path contains a null character")
-    home = next(each for each in (folder, *folder.absolute().parents) if each.exists())
+    home = next(each for each in (folder, *folder.absolute().parents) if _exists(each))
     with TemporaryDirectory(dir=home) as scratch:
         handle, name = mkstemp(dir=home if home == folder else scratch, prefix=prefix)
         os.close(handle)
