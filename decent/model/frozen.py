@@ -9,7 +9,7 @@ from collections.abc import Collection
 import torch
 from torch import Tensor, nn
 
-from decent.model.memory import has_storage, local_shard
+from decent.model.memory import digest_tensors, has_storage, local_shard
 from decent.model.modules import without_wrapper_prefix
 
 SMALL = 1 << 16
@@ -36,6 +36,7 @@ class FrozenParameters:
         small = sum(parameter.nbytes for parameter in frozen.values()) <= SMALL
         self._parameters = {} if small else frozen
         self._samples = {name: _sample_values(each) for name, each in self._parameters.items()}
+        self._digests: dict[str, str] = {}
 
     def unchanged(self) -> dict[str, Tensor]:
         """Return the frozen parameters that have not changed since tracking began, by name."""
@@ -44,6 +45,14 @@ class FrozenParameters:
             for name, parameter in self._parameters.items()
             if _sample_values(parameter).equal(self._samples[name])
         }
+
+    def digests(self) -> dict[str, str]:
+        """Return a hash of each unchanged parameter, which checkpoints store in its place."""
+        unchanged = self.unchanged()
+        for name in unchanged.keys() - self._digests.keys():
+            tensor = unchanged[name]
+            self._digests[name] = digest_tensors(tensor).hex() if has_storage(tensor) else ""
+        return {name: self._digests[name] for name in unchanged}
 
 
 def quantised_or_offloaded_names(model: nn.Module) -> list[str]:

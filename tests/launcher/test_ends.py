@@ -41,7 +41,7 @@ if decent.world().me == 1:
 import psutil
 for step in range(10):
     if (me, step) == (1, 5):
-        communicator = psutil.Process(gossip._session.pid)
+        communicator = psutil.Process(gossip._session.communicator.pid)
         with gossip._session._lock.holding_lock_only():
             communicator.suspend()
             while communicator.status() != psutil.STATUS_STOPPED:

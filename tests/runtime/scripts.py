@@ -131,7 +131,7 @@ class Always(TorchDispatchMode):
         if isinstance(gossip, Gossip) and os.getpid() == self._pid:
             session: Any = gossip._session
             if not session._lock.held:
-                session._communicator.exchange()
+                session.communicator.exchange()
         return func(*args, **(kwargs or {}))
 
 

@@ -142,7 +142,7 @@ def test_kept_codes_need_little_memory_and_do_not_pass_for_training(
             sync.step()
         pair.round()
     assert models[1][0].any()
-    assert [sync.model_changed for sync in syncs] == [True, False]
+    assert [sync.transfer.model_changed for sync in syncs] == [True, False]
     assert all(np.count_nonzero(shared.base) < values / 4 for shared in pair.states)
 
 

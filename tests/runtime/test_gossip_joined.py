@@ -82,7 +82,7 @@ def train(gossip: Gossip, steps: int, step_s: float) -> None:
 
 def process(gossip: Gossip) -> Any:
     """Its communicator's."""
-    return gossip._session._communicator._process  # type: ignore[attr-defined]
+    return gossip._session.communicator._process  # type: ignore[attr-defined]
 
 
 def value(gossip: Gossip) -> np.ndarray[Any, Any]:

@@ -18,6 +18,7 @@ from decent.runtime.shared.earlier_values import MIXED
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training_process import model_sync
 from decent.runtime.training_process.model_sync import SHORT_S, ModelSync
+from decent.runtime.training_process.parameters import transfer
 from runtime.scripts import mix_sparsely, net
 
 VALUES = 26
@@ -80,7 +81,7 @@ def test_no_change_is_lost(
         np.testing.assert_array_equal(vector, before)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(model_sync, "BLOCK", block)
+        patch.setattr(transfer, "TILE", block)
         sync = ModelSync(inspect_model(model), shared, lock)
         expected = vector.astype(np.float64)
         after_optimizer = False
@@ -153,7 +154,7 @@ def test_sparse_changes_need_no_copy_of_the_model() -> None:
         sync.step()
         shared.count_step(0.0)
     np.testing.assert_array_equal(to_vector(model), expected)
-    assert not sync.model_changed
+    assert not sync.transfer.model_changed
     sync.start_one_way_sync()
     mix(shared, 3)
     sync.sync()
@@ -206,7 +207,7 @@ def test_synchronising_takes_a_small_share_of_the_time(
         clock["work"] += took_s
         count += 1
 
-    monkeypatch.setattr(sync, "_synchronise_part", synchronise)
+    monkeypatch.setattr(sync.learnable, "visit", synchronise)
     for _ in range(200):
         clock["s"] += 0.5
         mix(shared, 0)

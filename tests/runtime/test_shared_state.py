@@ -156,7 +156,7 @@ for _ in range({turns}):
             for _ in range(turns):
                 with training_lock:
                     bump(shared)
-            assert len(training_lock.waits_s) == turns
+            assert len(training_lock.waits.latest_s) == turns
     assert process.returncode == 0
     assert shared.state[0, 0] == 2 * turns
 
@@ -270,11 +270,11 @@ def test_a_long_run_keeps_the_latest_waits_and_the_longest(
     for _ in range(20):
         with training_lock:
             pass
-    assert len(training_lock.waits_s) == 5
-    assert training_lock.longest_s >= max(training_lock.waits_s)
-    waits_ms = training_lock.wait_ms()
-    assert waits_ms["median"] == pytest.approx(1e3 * sorted(training_lock.waits_s)[2])
-    assert waits_ms["max"] == 1e3 * training_lock.longest_s
+    assert len(training_lock.waits.latest_s) == 5
+    assert training_lock.waits.longest_s >= max(training_lock.waits.latest_s)
+    waits_ms = training_lock.waits.summary_ms()
+    assert waits_ms["median"] == pytest.approx(1e3 * sorted(training_lock.waits.latest_s)[2])
+    assert waits_ms["max"] == 1e3 * training_lock.waits.longest_s
 
 
 def test_the_communicator_does_not_wait_for_long() -> None:

@@ -285,7 +285,7 @@ def test_with_a_peer_no_change_is_lost(
     with Always(script):
         TRAINING_LOOPS[name](script)
     flags = [each.requires_grad for each in script.model.parameters()]
-    partner = script.gossip._session._communicator
+    partner = script.gossip._session.communicator
     assert script.gossip.merge() == [0, 1]
     assert partner.off < 1e-4
     np.testing.assert_array_equal(vector_in(tmp_path / "merged.safetensors"), partner.merged)

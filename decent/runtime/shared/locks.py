@@ -30,6 +30,30 @@ MAX_WAITS = 100_000
 """waits that are remembered for the median: memory stays bounded in runs of millions of steps"""
 
 
+class LockWaits:
+    """How long training has waited for the lock: the latest times, the longest one and the sum."""
+
+    def __init__(self) -> None:
+        self.latest_s = deque[float](maxlen=MAX_WAITS)
+        self.longest_s = 0.0
+        self.total_s = 0.0
+
+    def add(self, waited_s: float) -> None:
+        self.latest_s.append(waited_s)
+        self.longest_s = max(self.longest_s, waited_s)
+        self.total_s += waited_s
+
+    def summary_ms(self) -> dict[str, float]:
+        """Return the median, the longest wait and the sum; empty if the lock was never taken."""
+        if not self.latest_s:
+            return {}
+        return {
+            "median": 1e3 * statistics.median(self.latest_s),
+            "max": 1e3 * self.longest_s,
+            "total": 1e3 * self.total_s,
+        }
+
+
 class TrainingLock:
     """The training process's side of the lock on the shared memory; any thread may take it.
 
@@ -45,11 +69,8 @@ class TrainingLock:
         self._between_threads = threading.Lock()
         self._owner: int | None = None
         self._creator = threading.get_ident()
-        self.waits_s: deque[float] = deque(maxlen=MAX_WAITS)
-        """how long the thread that created this lock waited for it, each of the last times"""
-        self.longest_s = 0.0
-        self.waited_s = 0.0
-        """the sum of all these waits"""
+        self.waits = LockWaits()
+        """of the thread that has created this lock"""
         self.held = False
 
     def __enter__(self) -> None:
@@ -78,30 +99,14 @@ class TrainingLock:
         lock_byte(self._fd, TURNSTILE)
         lock_byte(self._fd, STATE)
         self.held = True
-        waited_s = time.perf_counter() - start_s
         if thread == self._creator:
-            self.waits_s.append(waited_s)
-            self.longest_s = max(self.longest_s, waited_s)
-            self.waited_s += waited_s
+            self.waits.add(time.perf_counter() - start_s)
 
     def _release(self) -> None:
         self.held = False
         unlock_bytes(self._fd, TURNSTILE, 2)
         self._owner = None
         self._between_threads.release()
-
-    def wait_ms(self) -> dict[str, float]:
-        """Return the median of `waits_s`, the longest wait and the sum of all, in milliseconds.
-
-        The result is empty if the lock was never taken.
-        """
-        if not self.waits_s:
-            return {}
-        return {
-            "median": 1e3 * statistics.median(self.waits_s),
-            "max": 1e3 * self.longest_s,
-            "total": 1e3 * self.waited_s,
-        }
 
 
 class TurnCounter:

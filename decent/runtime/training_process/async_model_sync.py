@@ -38,19 +38,13 @@ from decent.model.device_copies import (
     has_streams,
 )
 from decent.model.inventory import ParameterInventory
+from decent.model.vector import Vector
 from decent.runtime.shared.earlier_values import LISTED, MIXED
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training_process.first_batch import is_capturing_cuda_graph
-from decent.runtime.training_process.model_sync import (
-    ADD,
-    READ,
-    SET,
-    ModelSync,
-    ParameterAccess,
-    PartLock,
-    Vector,
-    in_blocks,
-)
+from decent.runtime.training_process.model_sync import ModelSync, SpanLock
+from decent.runtime.training_process.parameters.learnable import ADD, READ, SET, ParameterAccess
+from decent.runtime.training_process.parameters.transfer import in_tiles
 
 BUCKET = 1 << 22
 """the least number of values in a bucket, except the last one"""
@@ -61,7 +55,7 @@ FREE_SHARE = 0.25
 """More may be in flight, in this share of the memory that training leaves free on the GPU."""
 FREE_AFTER = 8
 """steps after which training has allocated its memory"""
-BLOCK = 1 << 18
+TILE = 1 << 18
 """values that the thread handles at once. After each operation it waits for the interpreter"""
 POLL_S = 0.001
 
@@ -82,7 +76,7 @@ class Bucket:
 
     numbers: range
     span: slice
-    """their part of the vector"""
+    """their span of the vector"""
     memory: Tensor
     """host memory with the precision of the vector: for their values, and then for the difference
     c, which the model lacks"""
@@ -107,7 +101,7 @@ class Bucket:
 class AsyncModelSync(ModelSync):
     """Synchronises a GPU model with the shared parameter vector in a background thread.
 
-    `lock` is held while a part of the vector changes. With `every_step`, the buckets are sent as
+    `lock` is held while a span of the vector changes. With `every_step`, the buckets are sent as
     often as possible, whether they are needed or not. Without `thread`, a test calls
     `synchronise_next` in its place.
     """
@@ -118,7 +112,7 @@ class AsyncModelSync(ModelSync):
         self,
         inventory: ParameterInventory,
         shared: SharedState,
-        lock: PartLock,
+        lock: SpanLock,
         copies: DeviceCopies,
         access: ParameterAccess | None = None,
         thread: bool = True,
@@ -128,8 +122,8 @@ class AsyncModelSync(ModelSync):
         shared.earlier.set_storage_mode(LISTED)
         self._copies = copies
         self._buckets = [
-            Bucket(numbers, span, copies.host_memory(span.stop - span.start, self._wide))
-            for numbers, span in _divide_into_buckets(self._ordered)
+            Bucket(numbers, span, copies.host_memory(span.stop - span.start, self.learnable.wide))
+            for numbers, span in _divide_into_buckets(self.learnable.ordered)
         ]
         self._max_sent = max(MAX_SENT, -(-self.layout.numel // 4))
         self._steps = 0
@@ -161,7 +155,7 @@ class AsyncModelSync(ModelSync):
     def _load(self, vector: Vector) -> None:
         for bucket in self._buckets:
             bucket.memory.copy_(torch.from_numpy(vector[bucket.span]))
-            self._access(bucket.numbers, SET, self._bucket_to_device(bucket))
+            self.learnable.access(bucket.numbers, SET, self._bucket_to_device(bucket))
             self._copies.wait()
         self._reset_buckets(vector)
 
@@ -191,7 +185,7 @@ class AsyncModelSync(ModelSync):
         self._waiting.clear()
         for bucket in self._buckets:
             bucket.is_corrected = False
-            if self._dtype(bucket) != self._wide:  # c is what the model has rounded off
+            if self._dtype(bucket) != self.learnable.wide:  # c is what the model has rounded off
                 x = torch.from_numpy(vector[bucket.span])
                 torch.sub(x, x.to(self._dtype(bucket)), out=bucket.memory)
                 bucket.is_corrected = bool(bucket.memory.any())
@@ -224,9 +218,9 @@ class AsyncModelSync(ModelSync):
         for bucket in self._take_due_buckets():
             rounded_off = None
             if bucket.is_corrected:
-                self._check_types(bucket.numbers)
-                values = self._access(bucket.numbers, ADD, self._bucket_to_device(bucket))
-                if self._dtype(bucket) != self._wide:
+                self.learnable.check_types(bucket.numbers)
+                values = self.learnable.access(bucket.numbers, ADD, self._bucket_to_device(bucket))
+                if self._dtype(bucket) != self.learnable.wide:
                     rounded_off = values - values.to(self._dtype(bucket))
             self._added.append((bucket, rounded_off))
 
@@ -251,8 +245,8 @@ class AsyncModelSync(ModelSync):
     def _use_free_memory(self) -> None:
         """Allow as many values in flight as the GPUs have room for, with a copy each way."""
         if self._max_sent < self.layout.numel:
-            free = min(map(free_bytes, {each.device for each in self._ordered}))
-            self._max_sent += int(FREE_SHARE * free) // (2 * self._wide.itemsize)
+            free = min(map(free_bytes, {each.device for each in self.learnable.ordered}))
+            self._max_sent += int(FREE_SHARE * free) // (2 * self.learnable.wide.itemsize)
 
     def _take_due_buckets(self) -> Iterator[Bucket]:
         """Dequeue and yield the buckets that are due, up to the limit of values in flight."""
@@ -312,22 +306,24 @@ class AsyncModelSync(ModelSync):
             raise self._error
 
     def _bucket_to_device(self, bucket: Bucket) -> Tensor:
-        return self._copies.to_device(bucket.memory, self._ordered[bucket.numbers[0]].device)
+        return self._copies.to_device(
+            bucket.memory, self.learnable.ordered[bucket.numbers[0]].device
+        )
 
     def _correct_and_send(self, bucket: Bucket, step: int) -> None:
-        self._check_types(bucket.numbers)
+        self.learnable.check_types(bucket.numbers)
         if bucket.is_corrected:
-            values = self._access(bucket.numbers, ADD, self._bucket_to_device(bucket))
+            values = self.learnable.access(bucket.numbers, ADD, self._bucket_to_device(bucket))
         else:
-            values = self._access(bucket.numbers, READ, None).to(self._wide)
+            values = self.learnable.access(bucket.numbers, READ, None).to(self.learnable.wide)
         self._send(bucket, values, step)
 
     def _send_corrected_buckets(self, step: int) -> None:
         """Copy to the host the buckets that got the peers' changes after the optimizer step."""
         while self._added:
             bucket, rounded_off = self._added.popleft()
-            self._check_types(bucket.numbers)
-            values = self._access(bucket.numbers, READ, None).to(self._wide)
+            self.learnable.check_types(bucket.numbers)
+            values = self.learnable.access(bucket.numbers, READ, None).to(self.learnable.wide)
             if rounded_off is not None:
                 values += rounded_off
             self._send(bucket, values, step)
@@ -341,7 +337,7 @@ class AsyncModelSync(ModelSync):
         self._sent.put((bucket, self._copies.to_host(values, bucket.memory)))
 
     def _dtype(self, bucket: Bucket) -> torch.dtype:
-        return self._dtypes[bucket.numbers[0]]
+        return self.learnable.dtypes[bucket.numbers[0]]
 
     # in the thread, which must not call CUDA
 
@@ -369,6 +365,7 @@ class AsyncModelSync(ModelSync):
     def _synchronise_bucket(self, bucket: Bucket) -> None:
         """Set x to x + (w − b), and put the correction c in the place of w."""
         shared = self._shared
+        transfer = self.transfer
         span = bucket.span
         chunks = range(len(shared.changed))[self._chunks(bucket)]
         # The rest of a chunk at the bucket's edge has to keep its earlier values.
@@ -383,33 +380,33 @@ class AsyncModelSync(ModelSync):
         listed = shared.earlier.sparse_chunk_mask
         for (is_changed, is_listed), alike in groupby(chunks, lambda k: (changed[k], listed[k])):
             run = list(alike)
-            part = self._overlap(span, run[0], run[-1])
-            w = bucket.memory[part.start - span.start : part.stop - span.start]
+            overlap = self._overlap(span, run[0], run[-1])
+            w = bucket.memory[overlap.start - span.start : overlap.stop - span.start]
             if is_listed:
-                self._copy_keeping_sparse_changes(part, w)
-            for x, b, w_ in in_blocks(BLOCK, self._vector[part], shared.base[part], w.numpy()):
+                transfer.copy_keeping_sparse_changes(overlap, w)
+            for x, b, w_ in in_tiles(TILE, self._vector[overlap], shared.base[overlap], w.numpy()):
                 if not is_changed:
-                    self.model_changed = self.model_changed or not np.array_equal(x, w_)
+                    transfer.model_changed = transfer.model_changed or not np.array_equal(x, w_)
                     x[:] = w_
                 elif not is_listed:
-                    self.model_changed = self.model_changed or not np.array_equal(b, w_)
+                    transfer.model_changed = transfer.model_changed or not np.array_equal(b, w_)
                     x -= b
                     x += w_
                 self._leave_correction(bucket, x, w_, is_changed)
         shared.changed[chunks.start : chunks.stop] = 0
         for chunk in edges:
-            part = self._overlap(span, chunk, chunk)
-            shared.base[part] = self._vector[part]
+            overlap = self._overlap(span, chunk, chunk)
+            shared.base[overlap] = self._vector[overlap]
             shared.changed[chunk] = MIXED
 
     def _overlap(self, span: slice, first: int, last: int) -> slice:
-        """Return the part of `span` that lies in the chunks `first` to `last`."""
+        """Return what of `span` lies in the chunks `first` to `last`."""
         whole = self._shared.slice_of_chunks(first, last + 1)
         return slice(max(span.start, whole.start), min(span.stop, whole.stop))
 
     def _leave_correction(self, bucket: Bucket, x: Vector, w: Vector, is_changed: bool) -> None:
-        """Replace a block `w` of the bucket by what the model lacks of `x`."""
-        if self._dtype(bucket) != self._wide:
+        """Replace a tile `w` of the bucket by what the model lacks of `x`."""
+        if self._dtype(bucket) != self.learnable.wide:
             new = torch.from_numpy(x)
             in_model = torch.from_numpy(w).to(self._dtype(bucket))
             bucket.has_news = bucket.has_news or not new.to(in_model.dtype).equal(in_model)
@@ -436,7 +433,7 @@ class AsyncModelSync(ModelSync):
 
 
 def _divide_into_buckets(parameters: Sequence[nn.Parameter]) -> Iterator[tuple[range, slice]]:
-    """Divide the parameters into buckets; yield their numbers, and their part of the vector."""
+    """Divide the parameters into buckets; yield their numbers, and their span of the vector."""
     first = start = end = 0
     for number, parameter in enumerate(parameters):
         one = parameters[first]

@@ -30,7 +30,6 @@ from decent.files.run_folder import RunFolder
 from decent.files.worker_log import say
 from decent.model.frozen import is_name_under
 from decent.model.inventory import ParameterInventory
-from decent.model.memory import digest_tensors, has_storage
 from decent.model.modules import without_wrapper_prefix
 from decent.runtime.shared.checkpoint_files import (
     ALL_BYTES,
@@ -116,7 +115,6 @@ class Checkpointer:
         self._span = world.span or CheckpointSpan(0, 0)
         self._owner = _owner(world, inventory, optimizers)
         self._frozen = inventory.stored_once
-        self._frozen_digests: dict[str, str] = {}
         self._session: Session | None = None
         """None before training begins, and while a checkpoint is taken"""
 
@@ -173,7 +171,7 @@ class Checkpointer:
                 optimizer.load_state_dict(state)
         with _explaining_load_errors("the model"):
             self._model.load_state_dict(self.found["model"], strict=False)
-        frozen = self._digest_frozen()
+        frozen = self._frozen.digests()
         # Those of an earlier training are now its merged ones, which differ a little.
         for name, digest in self.found.get("frozen", {}).items() if self._world.phase == 1 else ():
             if frozen.get(name) != digest:
@@ -181,14 +179,6 @@ class Checkpointer:
                     f"{name} is frozen, but its values differ from those at the start of the run",
                     remedy="load the same file and revision, or build it from the same seed",
                 )
-
-    def _digest_frozen(self) -> dict[str, str]:
-        """Return a hash of each large frozen parameter, which checkpoints store in its place."""
-        unchanged = self._frozen.unchanged()
-        for name in unchanged.keys() - self._frozen_digests.keys():
-            tensor = unchanged[name]
-            self._frozen_digests[name] = digest_tensors(tensor).hex() if has_storage(tensor) else ""
-        return {name: self._frozen_digests[name] for name in unchanged}
 
     def register_objects(self, objects: dict[str, Stateful]) -> None:
         """Include these objects in checkpoints; restore them if this process resumes."""
@@ -208,9 +198,7 @@ class Checkpointer:
                 with _explaining_load_errors(f"keep({name}=…)"):
                     each.load_state_dict(kept[name])
             elif self._files and self._every:
-                copy_for_checkpoint(
-                    each.state_dict(), name
-                )  # fails now, and not at the first checkpoint
+                copy_for_checkpoint(each.state_dict(), name)  # fails now, not at a checkpoint
             self._objects[name] = each
 
     def begin(self, session: Session, progress: Callable[[], dict[str, Any]] = dict) -> None:
@@ -286,7 +274,7 @@ class Checkpointer:
 
         If the worker is `joined` to others, the communicator's part has the learnable parameters.
         """
-        frozen = self._digest_frozen()
+        frozen = self._frozen.digests()
         state = {
             name: value
             for name, value in self._model.state_dict(keep_vars=True).items()

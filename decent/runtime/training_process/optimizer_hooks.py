@@ -113,13 +113,13 @@ class OptimizerHooks:
 
     @property
     def _trains_other_model(self) -> bool:
-        changed = self._trains_model or self._model_sync.model_changed
+        changed = self._trains_model or self._model_sync.transfer.model_changed
         return bool(self._other_optimizer) and not changed
 
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
         self._running.pop(optimizer, None)  # still there if its last step has raised
         if any(each.requires_grad for each in self._frozen):
-            self._model_sync.check()
+            self._model_sync.learnable.check()
         updated = self._updated_by(optimizer)
         if not updated:
             self._other_optimizer = type(optimizer).__name__
@@ -149,11 +149,11 @@ class OptimizerHooks:
         """Add the method's gradient correction, times `scale`, for the parameter ids `updated`."""
         parameters = []
         slots = []
-        parts = self._model_sync.layout.parts(self._shared.state)
-        for parameter, part in zip(self._model_sync.parameters.values(), parts, strict=True):
+        views = self._model_sync.layout.parts(self._shared.state)
+        for parameter, view in zip(self._model_sync.parameters.values(), views, strict=True):
             if id(parameter) in updated:
                 parameters.append(parameter)
-                slots.append(part)
+                slots.append(view)
         with self._lock:
             add_residual(parameters, slots, (self._shared.residual * scale).tolist())
 

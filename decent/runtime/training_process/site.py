@@ -76,7 +76,8 @@ class SiteSteps:
         self._ticks.longest = agreed or (max(lengths) if all(lengths) else 1)
         self._length = min(length, self._ticks.longest) or self._ticks.longest
         if all(each.samples for each in sites):
-            self._session.site_share = samples / sum(each.samples for each in sites)
+            assert self._session.sites is not None
+            self._session.sites.share = samples / sum(each.samples for each in sites)
         if progress.joined_after and not (progress.planned or self._world.is_attached):
             self._origin = progress.step, self.tick  # a peer's ticks are all that it knows
         progress.site = m.Site(self._length, samples, self._ticks.longest)

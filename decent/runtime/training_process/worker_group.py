@@ -19,7 +19,12 @@ from torch.optim import Optimizer
 from decent.errors import ConfigError
 from decent.model.inventory import ParameterInventory
 from decent.model.memory import is_sharded, local_shard
-from decent.runtime.training_process.model_sync import READ, SET, ParameterAccess, access_tensors
+from decent.runtime.training_process.parameters.learnable import (
+    READ,
+    SET,
+    ParameterAccess,
+    access_tensors,
+)
 from decent.runtime.world import World
 
 CONTINUE, ACCESS, MODEL_STATE, OPTIMIZER_STATE, LOAD_OPTIMIZER = range(5)
@@ -212,8 +217,8 @@ class WorkerGroup(SingleProcess):
         shards = [local_shard(each) for each in parameters]
         own_values = None
         if values is not None:
-            parts = map(_shard_of, parameters, torch.split(values, sizes))
-            own_values = torch.cat([each.reshape(-1) for each in parts])
+            own = map(_shard_of, parameters, torch.split(values, sizes))
+            own_values = torch.cat([each.reshape(-1) for each in own])
         result = access_tensors(shards, action, own_values)
         results = torch.split(result, [each.numel() for each in shards])
         return torch.cat([*map(_gather_shards, parameters, shards, results)])

@@ -65,7 +65,7 @@ class StopRequestPoller:
     def _finish_if_asked(self) -> None:
         """End the training of all workers, if `decent finish` has asked for it."""
         if self._state.has_stepped and self._state.world.asked_to_finish():
-            self._state.session.finish()
+            self._state.session.reports.finish()
 
     def _save_before_stop(self) -> None:
         """Save a checkpoint, or at least the model, because this process was asked to stop.

@@ -61,7 +61,9 @@ class Merger:
         state.result.check_included_in_merge()
         with unfrozen(state.learnable):
             weight = self._merge_parameters(weight)
-            state.result.add_fields(**state.progress.data_seen(), **state.progress.data_identity())
+            state.result.add_fields(
+                **state.progress.samples.seen(), **state.progress.samples.identity()
+            )
             if not state.settings.apart:
                 if state.world.ranks > 1 or state.world.has_privacy:
                     batches = None
@@ -88,11 +90,9 @@ class Merger:
         if state.session.joined:
             self._reporter.send_status(state="merging")
         keep_own = partial(state.result.save_own_model, model, state.progress.step)
-        among = state.session.merge(weight, keep_own if saves else lambda: None)
+        among, weight = state.session.merge(weight, keep_own if saves else lambda: None)
         state.result.set_merged(among, state.settings.apart)
-        if state.session.merged_weight is not None:  # 0 if this model was left out
-            weight = state.session.merged_weight
-            state.result.add_fields(weight=weight)
+        state.result.add_fields(weight=weight)
         return weight
 
     def mean(self, vector: Vector, weight: float) -> Vector:

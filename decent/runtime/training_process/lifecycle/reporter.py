@@ -64,7 +64,7 @@ class Reporter:
             loss=self.status.get("loss"),
             stats=self.stats,
             checkpoints=state.checkpointer.report(),
-            wait_ms=state.session.wait_ms(),
+            wait_ms=state.session.waits.summary_ms(),
             notes=[*state.session.notes],
         )
         state.recorder.write_result()

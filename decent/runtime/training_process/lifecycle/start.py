@@ -69,16 +69,16 @@ def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[
     if session.warnings:
         say("\n".join(session.warnings))
         state.result.add_fields(notices=session.warnings)
-    reporter.send_status(state="starting", communicator=session.pid)
+    reporter.send_status(state="starting", communicator=session.communicator.pid)
     is_shared = world.config.shares_progress_with(method.names["averaging"])
     state.progress.connect(session, is_shared)
-    steps = session.start()
+    ready = session.start()
     if world.config.has_sites:
         state.site = SiteSteps(world, session, state.progress, state.checkpointer, while_waiting)
     if state.checkpointer.found is None:
         has_joined = is_shared and world.rejoins
-        state.progress.begin(session.joined_at if has_joined else steps, steps)
-        state.progress.joined_after = steps
+        state.progress.begin(ready.step if has_joined else ready.steps, ready.steps)
+        state.progress.joined_after = ready.steps
     scales_rates = isinstance(method.schedule, Continuous) and method.schedule.scale_lr
     if scales_rates and not world.is_attached:
         largest = largest_lr_factor(topology.n, state.lr_power)
@@ -99,7 +99,7 @@ def begin_training(state: WorkerState, reporter: Reporter, steps: int | None) ->
     state.resumed = resumed
     state.progress.begin(*counts)
     world.readers.begin(model, state.progress.step, state.progress.planned, read)
-    world.readers.before_pass = state.progress.before_pass
+    world.readers.before_pass = state.progress.samples.before_pass
     if not world.is_attached:
         state.common_numbers = seeding.seed_worker(world, steps, state.progress.own_steps)
     if state.settings.workers > 1 and world.config.script.is_set and not world.is_attached:

@@ -184,10 +184,10 @@ class WorkerState:
 
     def exchange_moments(self) -> None:
         """Let a site share the second moments of its optimizers, after a step."""
-        statistics = self.session.site_statistics
-        if statistics is not None and self.is_training:
+        sites = self.session.sites
+        if sites is not None and self.is_training:
             sent_bytes = self.session.status()["bytes_sent"] / max(1, self.settings.workers - 1)
-            self.moments.exchange(statistics, self.session.site_share, sent_bytes)
+            self.moments.exchange(sites.statistics, sites.share, sent_bytes)
 
     def release_optimizers(self) -> None:
         """Let the optimizers make their own steps again."""

@@ -5,6 +5,8 @@ peers          `PeerSession`, for a worker with a communicator: its start, messa
 steps          what happens after each of its steps, and for what that waits
 means          its merge, and further means over all workers
 common_model   how its script gets the workers' common model, and its own one back
+reports        what it tells the peers of its progress, and learns of theirs
+sites          the statistics that sites tell each other
 spec           what its communicator has to know
 """
 

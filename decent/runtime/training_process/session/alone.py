@@ -2,24 +2,21 @@
 
 import copy
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-import numpy as np
 import torch
 from torch import distributed, nn
 
 from decent.files.records import WorkerStatus
-from decent.learning.site_statistics import SiteStatistics
 from decent.model.run_adapters import merge_adapters
-from decent.model.vector import Layout, load_vector, to_vector
-from decent.runtime.data.leases import PeerProgress
+from decent.model.vector import Layout, Vector, load_vector, to_vector
+from decent.runtime.shared.locks import LockWaits
+from decent.runtime.training_process.session.reports import Reports
+from decent.runtime.training_process.session.sites import SiteMemos
 from decent.runtime.world import World
 from decent.worker import CheckpointSpan
-from decent.worker.wire import messages as m
-
-Vector = np.ndarray[Any, Any]
 
 
 class Session:
@@ -31,32 +28,23 @@ class Session:
 
     joined = False
     """whether a communicator exchanges the parameters with peers"""
-    waits_s: Iterable[float] = ()
-    """how long each of the latest steps waited for the communicator"""
-    wait_ms: Callable[[], dict[str, float]] = dict
+    waits = LockWaits()
+    """how long the steps have waited for the communicator"""
     notes: Sequence[str] = ()
     """warnings about parameters and optimizers"""
-    pid: int | None = None
-    """the process id of the communicator"""
     factors_off: float | None = None
     """how far the mean factors of low-rank adapters were off (see `run_adapters`)"""
     saves_own_model = True
     """whether this worker's own model is saved before the merge"""
-    merged_weight: float | None = None
-    """this worker's weight in the merge, if a communicator has decided it"""
     has_model = True
     """false if this worker came after the last step, and so has downloaded no model"""
-    joined_at = 0
-    """the run's step when this worker was ready"""
-    site_share = 1.0
-    """this site's share of all sites' samples, from its first step on"""
-    site_statistics: SiteStatistics | None = None
-    """what the sites tell each other; None unless the workers have private data"""
+    sites: SiteMemos | None = None
+    """None unless the workers have private data"""
 
     def __init__(self, world: World, model: nn.Module, uses_process_group: bool = True) -> None:
         self._model = model
         self._me = world.me
-        self._is_finishing = False
+        self.reports = Reports()
         self._unmerged: dict[str, Any] | None = None
         exists = distributed.is_available() and distributed.is_initialized()
         self._grouped = uses_process_group and exists
@@ -68,41 +56,11 @@ class Session:
         """The factor for the learning rates in the next step."""
         return 1.0
 
-    @property
-    def leader_progress(self) -> float:
-        """The fraction of its planned steps that the most advanced peer has done."""
-        return 0.0
-
-    @property
-    def waits_from_step(self) -> float:
-        """The step from which training pauses, because its steps are dropped; inf if none."""
-        return math.inf
-
-    @property
-    def is_finishing(self) -> bool:
-        """Whether a user has asked to end the run now, at any worker."""
-        return self._is_finishing
-
     def tell_values(self, values: Mapping[str, float]) -> None:
         """Give the schedule the numbers of the step that is counted next."""
 
     def tell_plan(self, steps: int) -> None:
         """Let a schedule begin that waits for the training's length; 0 if that is not known."""
-
-    def finish(self) -> None:
-        """Ask all workers to end their training now."""
-        self._is_finishing = True
-
-    def tell_progress(self, training: m.Training, at_once: bool) -> bool:
-        """Send the progress to the communicator without blocking. Return whether it was sent."""
-        return True
-
-    def neighbours(self, wait_s: float | None) -> tuple[m.Progress, dict[int, PeerProgress]] | None:
-        """Return this worker's progress report and its peers' status; None on a timeout.
-
-        After a timeout, a later call returns the answer.
-        """
-        return None
 
     def step(self, thorough: bool) -> None:
         """Count a local step. With `thorough`, check model and communicator too."""
@@ -131,17 +89,18 @@ class Session:
         """
         return copy(), CheckpointSpan(last.cut, last.cut + 1)
 
-    def merge(self, weight: float, keep_own: Callable[[], None]) -> list[int]:
-        """Replace the model by the weighted mean over all workers; return their ids.
+    def merge(self, weight: float, keep_own: Callable[[], None]) -> tuple[list[int], float]:
+        """Replace the model by the weighted mean over all workers.
 
+        Return their ids, and the weight that this worker had: 0 if its model was left out.
         `keep_own` is called when the model is what this worker contributes.
         """
         if not self._grouped:
-            return [self._me]
+            return [self._me], weight
         own = to_vector(self._model)
         merged = self._with_adapters(Layout.of(self._model), self.mean(own, weight), own, weight)
         load_vector(self._model, merged)
-        return list(range(distributed.get_world_size()))
+        return list(range(distributed.get_world_size())), weight
 
     def _with_adapters(self, layout: Layout, merged: Vector, own: Vector, weight: float) -> Vector:
         """Return `merged` with its LoRA factors set to represent the workers' mean weight update.
@@ -149,7 +108,7 @@ class Session:
         `own` is what this worker has contributed to it.
         """
 
-        def mean(vectors: Sequence[Vector]) -> Vector:
+        def mean(vectors: Sequence[Vector]) -> Any:
             [vector] = vectors
             return self.low_precision_mean(vector, weight)
 

@@ -14,16 +14,13 @@ from decent.dynamics.outer import ANCHOR
 from decent.errors import ConfigError
 from decent.files.worker_log import say
 from decent.model.changes import Snapshot
+from decent.model.vector import Vector
 from decent.runtime.shared import answers, commands
 from decent.runtime.shared.communicator_process import CommunicatorProcess, CommunicatorSpec
 from decent.runtime.shared.locks import TrainingLock
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.shared.waiting import Reminder
-from decent.runtime.training_process.model_sync import (
-    BaseUse,
-    ModelSync,
-)
-from decent.runtime.training_process.session.alone import Vector
+from decent.runtime.training_process.model_sync import BaseUse, ModelSync
 from decent.runtime.world import World
 from decent.schedule import Continuous
 from decent.worker.wire import messages as m

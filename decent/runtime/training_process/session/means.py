@@ -5,11 +5,11 @@ import time
 import numpy as np
 
 from decent.errors import RuntimeFault
+from decent.model.vector import Vector
 from decent.runtime.shared import answers, commands
 from decent.runtime.shared.communicator_process import CommunicatorProcess
 from decent.runtime.shared.endpoints import Endpoints
 from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training_process.session.alone import Vector
 from decent.runtime.world import World
 from decent.worker.wire import messages as m
 

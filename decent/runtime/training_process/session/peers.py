@@ -18,35 +18,32 @@ from decent.files.worker_log import say
 from decent.learning import disagreement
 from decent.learning.optimizer import check_step_size
 from decent.learning.site_norms import SiteNorms, needs_site_norms
-from decent.learning.site_statistics import SiteStatistics
 from decent.model.inventory import ParameterInventory
 from decent.model.kept_weights import KeptWeights, curvature_error
 from decent.model.run_adapters import has_adapters
-from decent.model.vector import load_vector, to_vector
-from decent.runtime.data.leases import PeerProgress
+from decent.model.vector import Vector, load_vector, to_vector
 from decent.runtime.shared import answers, commands
 from decent.runtime.shared.communicator_process import CommunicatorProcess, CommunicatorSpec
 from decent.runtime.shared.locks import TrainingLock, TurnCounter
+from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.shared.waiting import IF_STUCK
 from decent.runtime.training_process import async_model_sync, common_start
 from decent.runtime.training_process.async_model_sync import AsyncModelSync
-from decent.runtime.training_process.model_sync import (
-    ATTACHED_SHARE,
-    ModelSync,
-    ParameterAccess,
-)
+from decent.runtime.training_process.model_sync import ATTACHED_SHARE, ModelSync, SpanLock
 from decent.runtime.training_process.optimizer_hooks import OptimizerHooks
-from decent.runtime.training_process.session.alone import Session, Vector
+from decent.runtime.training_process.parameters.learnable import ParameterAccess
+from decent.runtime.training_process.session.alone import Session
 from decent.runtime.training_process.session.common_model import CommonModelAccess
 from decent.runtime.training_process.session.means import Means
+from decent.runtime.training_process.session.reports import PeerReports
+from decent.runtime.training_process.session.sites import SiteMemos
 from decent.runtime.training_process.session.steps import StepEnd
 from decent.runtime.world import World
 from decent.schedule import Continuous
 from decent.transport import configured
 from decent.worker import CheckpointSpan, Limits
 from decent.worker.ledger.probes import RandomProjections, StepMeter
-from decent.worker.memos import STATISTICS, ReceivedMemo
-from decent.worker.wire import messages as m
+from decent.worker.memos import ReceivedMemo
 
 ANSWER_S = 30.0
 """how long the communicator may take to answer, beyond what it waits for itself"""
@@ -54,6 +51,24 @@ MANY_STEPS = 20
 """local steps after which a worker is expected to have changed its model, and to have sent that"""
 COPY_S = 5.0
 """time in which the parameters of any model reach the communicator"""
+
+
+def _make_locks(spec: CommunicatorSpec, shared: SharedState) -> tuple[TrainingLock, SpanLock]:
+    """Return training's lock, and a way to hold it while only a span of the vector changes."""
+    if spec.audited_chunks is None:
+        lock = TrainingLock(shared.fd, TurnCounter(shared) if spec.record else None)
+        return lock, lambda span: lock
+    projections = RandomProjections(spec.settings.seed)
+    chunk = spec.settings.limits.chunk
+    meter = StepMeter(shared.state[0], chunk, spec.audited_chunks, projections, shared.step_sums)
+    lock = TrainingLock(shared.fd, TurnCounter(shared) if spec.record else meter)
+
+    @contextmanager
+    def lock_span(span: slice) -> Iterator[None]:
+        with lock.holding_lock_only(), meter.restrict_to(span):
+            yield
+
+    return lock, lock_span
 
 
 class PeerSession(Session):
@@ -65,6 +80,7 @@ class PeerSession(Session):
     """
 
     joined = True
+    reports: PeerReports
 
     def __init__(
         self,
@@ -90,26 +106,21 @@ class PeerSession(Session):
             )
         self._world = world
         self._model = inventory.model
-        self._is_finishing = False
-        self._training = m.Training()
-        self._has_asked = False
-        """whether an answer about the neighbours is under way"""
         self._began_s = 0.0
         """when training began, in seconds of the trace"""
         self._first_step = steps
         """the local steps before it began in this process"""
         self._shared = shared = spec.shared_state()
-        self._strides: StepMeter | None = None
-        if spec.audited_chunks is not None:
-            self._strides = StepMeter(
-                shared.state[0],
-                spec.settings.limits.chunk,
-                spec.audited_chunks,
-                RandomProjections(spec.settings.seed),
-                shared.step_sums,
+        self._lock, lock_span = _make_locks(spec, shared)
+        every_step = spec.record or has_residual
+        copies = async_model_sync.copies_for(inventory, access is not None)
+        if copies is None:
+            self._model_sync = ModelSync(inventory, shared, lock_span, access, every_step)
+        else:
+            every_step = every_step or access is not None  # other processes do not see the demand
+            self._model_sync = AsyncModelSync(
+                inventory, shared, lock_span, copies, access, every_step=every_step
             )
-        self._lock = TrainingLock(shared.fd, TurnCounter(shared) if spec.record else self._strides)
-        self._model_sync = self._make_model_sync(inventory, access, spec.record or has_residual)
         self._model_sync.kept_weights = KeptWeights(optimizers)
         if world.is_attached:
             self._model_sync.max_share = ATTACHED_SHARE
@@ -131,20 +142,19 @@ class PeerSession(Session):
             has_residual,
             warns=not world.is_attached,
         )
-        self.waits_s = self._lock.waits_s
-        self.wait_ms = self._lock.wait_ms
+        self.waits = self._lock.waits
         self.notes = self._hooks.notes
 
         # The communicator loads and times its kernels while the models are compared.
         undecided = replace(spec, adopts=None)
-        self._communicator = CommunicatorProcess(undecided, shared, meanwhile, world.lock)
+        self.communicator = CommunicatorProcess(undecided, shared, meanwhile, world.lock)
         try:
             comparison = common_start.compare_with_first_worker(
                 world, inventory, disagreement.describe_setup(optimizers), shared, meanwhile
             )
             shared.state[1:] = spec.dynamics.initial(shared.state[0])[1:]
         except BaseException:
-            self._communicator.close()
+            self.communicator.close()
             raise
         self.warnings = [
             *comparison.warnings,
@@ -153,68 +163,36 @@ class PeerSession(Session):
         """about ways in which the workers do not train the same"""
         self._spec = replace(spec, adopts=comparison.adopts)
         shared.begin(steps)
-        self._communicator.send(commands.BeginTraining(comparison.adopts))
-        self.pid = self._communicator.pid
-        parts = shared, self._communicator, self._model_sync
-        self.step_end = StepEnd(world, self.limits, *parts, self._hooks, self._lock)
-        self.common_model = CommonModelAccess(world, self._spec, *parts, self._lock, meanwhile)
-        self._means = Means(world, shared, self._communicator)
-        self._statistics_arrivals = 0
-        self.site_share = 1 / spec.topology.n
-        self._norms: SiteNorms | None = None
+        self.communicator.send(commands.BeginTraining(comparison.adopts))
+        common = shared, self.communicator, self._model_sync
+        self.step_end = StepEnd(world, self.limits, *common, self._hooks, self._lock)
+        self.common_model = CommonModelAccess(world, self._spec, *common, self._lock, meanwhile)
+        self._means = Means(world, shared, self.communicator)
+        self.reports = PeerReports(shared, self.communicator)
         if world.config.work.data == "private":
-            others = [each for each in range(spec.topology.n) if each != world.me]
-            self.site_statistics = SiteStatistics(
-                world.me,
-                lambda content: self.send_memo(others, STATISTICS, content),
-                self._take_statistics,
-                self.limits.chunk * shared.state.itemsize,
-            )
+            self.sites = sites = SiteMemos(spec, shared, self.communicator)
             if access is None and needs_site_norms(self._model, world.config):
-                self._norms = SiteNorms(self._model, self.site_statistics, lambda: self.site_share)
+                sites.norms = SiteNorms(self._model, sites.statistics, lambda: sites.share)
         self._hooks.register()
-
-    def _make_model_sync(
-        self, inventory: ParameterInventory, access: ParameterAccess | None, every_step: bool
-    ) -> ModelSync:
-        copies = async_model_sync.copies_for(inventory, access is not None)
-        if copies is None:
-            return ModelSync(inventory, self._shared, self._lock_part, access, every_step)
-        every_step = every_step or access is not None  # other processes do not see the demand
-        return AsyncModelSync(
-            inventory, self._shared, self._lock_part, copies, access, every_step=every_step
-        )
-
-    @contextmanager
-    def _lock_part(self, span: slice) -> Iterator[None]:
-        """Hold the lock while only this part of the vector changes."""
-        if self._strides is None:
-            with self._lock:
-                yield
-        else:
-            with self._lock.holding_lock_only(), self._strides.restrict_to(span):
-                yield
 
     def _copy_to_model(self) -> None:
         """Copy the vector, which the communicator has changed, to the model."""
         with self._lock.holding_lock_only():
             self._model_sync.copy_to_model()
 
-    def start(self) -> int:
-        """Wait for the neighbours; return the number of local steps done so far.
+    def start(self) -> answers.CommunicatorReady:
+        """Wait for the neighbours, and return the steps at which training begins.
 
-        A worker that rejoins without a checkpoint takes that number from a neighbour.
+        A worker that rejoins without a checkpoint takes them from a neighbour.
         """
         patience_s = self._spec.settings.limits.start_s + ANSWER_S
         if self._spec.rejoins or self._spec.adopts:  # a large model may take long to arrive
             patience_s = math.inf
-        ready = self._communicator.wait_for(answers.CommunicatorReady, patience_s)
-        steps = ready.steps
-        self.joined_at = ready.step
+        ready = self.communicator.wait_for(answers.CommunicatorReady, patience_s)
         self.has_model = ready.has_model
         self._began_s = self._now_s()
-        self._first_step = steps
-        self._shared.begin(steps)
+        self._first_step = ready.steps
+        self._shared.begin(ready.steps)
         if self._world.span is not None or self._world.rejoins or self._spec.adopts:
             self._copy_to_model()
         if self._spec.adopts:
@@ -222,66 +200,30 @@ class PeerSession(Session):
                 f"worker {self._world.me}: its initial parameters differed from worker 0's, which "
                 'replace them (init = "own" keeps each worker\'s)'
             )
-        return steps
+        return ready
 
     @property
     def lr_factor(self) -> float:
         return self._model_sync.lr_factor
 
-    @property
-    def leader_progress(self) -> float:
-        return self._shared.leader_progress
-
-    @property
-    def waits_from_step(self) -> float:
-        return self._shared.waits_from_step
-
-    @property
-    def is_finishing(self) -> bool:
-        return self._is_finishing or bool(self._shared.finishing)
-
     def tell_values(self, values: Mapping[str, float]) -> None:
         numbers = {name: float(value) for name, value in values.items()}
-        self._communicator.try_send(commands.StepValues(numbers))
-
-    def finish(self) -> None:
-        self._is_finishing = True
-        self._communicator.send(commands.Finish())
+        self.communicator.try_send(commands.StepValues(numbers))
 
     def tell_plan(self, steps: int) -> None:
         if self._spec.settings.awaits_plan:
-            self._communicator.send(commands.SetPlannedSteps(steps))
-
-    def tell_progress(self, training: m.Training, at_once: bool) -> bool:
-        self._training = training
-        return self._communicator.try_send(commands.ReportProgress(training, at_once))
-
-    def neighbours(self, wait_s: float | None) -> tuple[m.Progress, dict[int, PeerProgress]] | None:
-        communicator = self._communicator
-        if self._has_asked and wait_s is None:  # that answer may be old
-            communicator.wait_for(answers.PeerList)
-            self._has_asked = False
-        answer: answers.PeerList | None
-        if wait_s is None:
-            answer = communicator.ask(commands.AskForPeers(), answers.PeerList)
-        else:
-            self._has_asked = self._has_asked or communicator.try_send(commands.AskForPeers())
-            answer = communicator.receive_message(answers.PeerList, wait_s)
-        if answer is None:
-            return None
-        self._has_asked = False
-        return answer.own, answer.peers
+            self.communicator.send(commands.SetPlannedSteps(steps))
 
     def step(self, thorough: bool) -> None:
         self.common_model.restore_own_changes()
         self.step_end.run(thorough)
-        if self._norms is not None:
-            self._norms.after_tick()
+        if self.sites and self.sites.norms:
+            self.sites.norms.after_tick()
 
     def pool_norms(self) -> None:
         """Give the norm layers of a site the statistics of all sites that have just met."""
-        if self._norms is not None:
-            self._norms.meet(abs(self.common_model.met_step), self.limits.silent_s)
+        if self.sites and self.sites.norms:
+            self.sites.norms.meet(abs(self.common_model.met_step), self.limits.silent_s)
 
     def sync(self) -> None:
         self._model_sync.sync()
@@ -291,7 +233,7 @@ class PeerSession(Session):
         copied = max(0, self._model_sync.copied_step - self._first_step)
         shared = self._shared.counters()["shared_steps"] - self._first_step
         self._model_sync.sync()
-        if not self._model_sync.model_changed:
+        if not self._model_sync.transfer.model_changed:
             is_expected = steps >= MANY_STEPS and self._world.config.script.is_set
             return {"unchanged": True} if is_expected else {}
         lacking_s = (self._now_s() - self._began_s) * (shared - copied) / max(1, steps)
@@ -305,10 +247,10 @@ class PeerSession(Session):
     def checkpoint[T](
         self, copy: Callable[[], T], last: CheckpointSpan
     ) -> tuple[T, CheckpointSpan | None]:
-        self._communicator.send(commands.TakeCheckpoint())
-        return copy(), self._communicator.wait_for(answers.Checkpoint, ANSWER_S).span
+        self.communicator.send(commands.TakeCheckpoint())
+        return copy(), self.communicator.wait_for(answers.Checkpoint, ANSWER_S).span
 
-    def merge(self, weight: float, keep_own: Callable[[], None]) -> list[int]:
+    def merge(self, weight: float, keep_own: Callable[[], None]) -> tuple[list[int], float]:
         self._hooks.check_trained()
         if not self._spec.record:  # a replay repeats each synchronisation
             self.common_model.end_without_model(drops_rest=False)
@@ -319,17 +261,16 @@ class PeerSession(Session):
         own = vector.copy() if has_adapters(layout) else vector
         keep_own()  # the model may be a view of the vector, which the result replaces
         merge = self._means.end_merge()
-        self.merged_weight = merge.weight
         self._model_sync.replace_parameters(self._with_adapters(layout, vector, own, merge.weight))
         self._stop_sync()
-        return merge.among
+        return merge.among, merge.weight
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
         if self._means.merged:  # the model is the mean of all
             yield
             return
-        common = self.common_model.copy(self._training)
+        common = self.common_model.copy(self.reports.latest)
         own = to_vector(self._model)
         with self._model_sync.changing_model():
             load_vector(self._model, common)
@@ -356,43 +297,35 @@ class PeerSession(Session):
         Both ends of a parcel give the same `label`. Raises RuntimeFault if any peer is lost.
         """
         command = commands.ExchangeParcels(dict(outgoing), [*senders], label)
-        answer = self._communicator.ask(command, answers.ReceivedParcels)
+        answer = self.communicator.ask(command, answers.ReceivedParcels)
         if answer.parcels is None:
             while answer.parcels is None:
                 doing = f"waiting for worker {' and '.join(map(str, answer.awaited))}"
                 say(f"worker {self._world.me}: {doing}. {IF_STUCK}")
                 self._world.report({"doing": doing})
-                answer = self._communicator.wait_for(answers.ReceivedParcels)
+                answer = self.communicator.wait_for(answers.ReceivedParcels)
             self._world.report({"doing": ""})
         return answer.parcels
 
     def send_memo(self, receivers: Sequence[int], name: int, content: bytes) -> None:
         """Send peers a memo, which may be lost."""
-        self._communicator.send(commands.SendMemo([*receivers], name, content))
+        self.communicator.send(commands.SendMemo([*receivers], name, content))
 
     def take_memos(self) -> list[ReceivedMemo]:
         """Return the peers' memos that have come since the last call."""
-        return self._communicator.ask(commands.AskForMemos(), answers.ReceivedMemos).memos
-
-    def _take_statistics(self) -> list[ReceivedMemo]:
-        """Return the sites' new memos. The communicator is asked only if it has some."""
-        arrivals = int(self._shared.statistics_arrivals[0])
-        if arrivals == self._statistics_arrivals:
-            return []
-        self._statistics_arrivals = arrivals
-        return self._communicator.ask(commands.AskForStatistics(), answers.ReceivedMemos).memos
+        return self.communicator.ask(commands.AskForMemos(), answers.ReceivedMemos).memos
 
     def shared_parameters(self) -> dict[int, torch.Tensor]:
-        """Return each parameter's part of the shared vector, by the parameter's `id`."""
+        """Return each parameter's values in the shared vector, by the parameter's `id`."""
         layout = self._model_sync.layout
         parameters = self._model_sync.parameters.values()
-        parts = zip(parameters, layout.parts(self._shared.state[0]), layout.shapes, strict=True)
-        return {id(each): torch.from_numpy(part).view(shape) for each, part, shape in parts}
+        found = zip(parameters, layout.parts(self._shared.state[0]), layout.shapes, strict=True)
+        return {id(each): torch.from_numpy(flat).view(shape) for each, flat, shape in found}
 
     def leave(self, within_s: float) -> list[int]:
         self.common_model.restore_own_changes()
         self._model_sync.sync()
-        left = self._communicator.ask(commands.Leave(within_s), answers.Left, within_s + ANSWER_S)
+        left = self.communicator.ask(commands.Leave(within_s), answers.Left, within_s + ANSWER_S)
         self._copy_to_model()
         self._stop_sync()
         return left.reached
@@ -437,7 +370,7 @@ class PeerSession(Session):
             **cast(WorkerStatus, counters),
             "exchanges": exchanges,
             "exchanged_at": exchanged_at,
-            "waited_s": self._lock.waited_s,
+            "waited_s": self.waits.total_s,
             "unfinished_s": self._shared.unfinished_s(),
         }
 
@@ -447,9 +380,9 @@ class PeerSession(Session):
 
     def close(self) -> dict[str, Any]:
         self._stop_sync()
-        if self._norms is not None:
-            self._norms.close()
-        return self._communicator.close()
+        if self.sites and self.sites.norms:
+            self.sites.norms.close()
+        return self.communicator.close()
 
     def _stop_sync(self) -> None:
         self._hooks.close()

@@ -7,9 +7,7 @@ from collections.abc import Callable
 from decent.runtime.shared.communicator_process import CommunicatorProcess
 from decent.runtime.shared.locks import TrainingLock
 from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training_process.model_sync import (
-    ModelSync,
-)
+from decent.runtime.training_process.model_sync import ModelSync
 from decent.runtime.training_process.optimizer_hooks import OptimizerHooks
 from decent.runtime.world import World
 from decent.worker import Limits
@@ -97,7 +95,7 @@ class StepEnd:
         """End a step, and give the model the result of its exchanges if that comes in time."""
         shared = self._shared
         if thorough:
-            self._model_sync.check()
+            self._model_sync.learnable.check()
         copying_s = self._model_sync.hand_over_step()
         self._count_step()
         self._wait_for_exchanges()

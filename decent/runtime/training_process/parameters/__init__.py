@@ -1,0 +1,1 @@
+"""Move values between a script's parameters and the shared vector; `model_sync` says when."""
