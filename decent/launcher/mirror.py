@@ -10,8 +10,10 @@ import socket
 import sys
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
@@ -51,6 +53,18 @@ def machine_and_folder_id(folder: Path) -> str:
     return f"{socket.gethostname()}#{digest[:16]}"
 
 
+@dataclass
+class Received:
+    """The latest messages of another machine."""
+
+    with_files: MachineMessage | None = None
+    whole_status: MachineMessage | None = None
+    status_version: int | None = None
+    """of its latest new status"""
+    is_heard_in_run: bool = False
+    """whether it has been present in this generation, so that its files are written"""
+
+
 class RunFolderMirror:
     """Syncs workers' published files and machines' statuses, in a thread, from `start` to `close`.
 
@@ -82,10 +96,7 @@ class RunFolderMirror:
         self._folder_of = cache(self._folder.worker)
         self._only_present = only_present
         self._unpublished = unpublished
-        self._messages: dict[str, MachineMessage] = {}  # the latest with files, by machine
-        self._whole_statuses: dict[str, MachineMessage] = {}  # the latest, by machine
-        self._status_versions: dict[str, int] = {}  # of the latest new status, by machine
-        self._heard_in_run: set[str] = set()  # machines whose files are written
+        self._received = defaultdict[str, Received](Received)  # by machine
         self._relays: dict[Place, ServerConnection] = {}  # servers that have answered
         self._written_relays = Relays()
         self._sent: object = None
@@ -135,7 +146,8 @@ class RunFolderMirror:
         """Pause syncing while the `with` block deletes outdated files and renames the run."""
         with self.lock:
             yield
-            self._heard_in_run.clear()
+            for received in self._received.values():
+                received.is_heard_in_run = False
             for member in self.roster.others:
                 self._write_files_of(member)
             self.publish(now=True)
@@ -145,7 +157,7 @@ class RunFolderMirror:
 
         They are those of all workers, because the last machine at one place may be forgotten.
         """
-        messages = self._messages.copy().values()
+        messages = [each.with_files for each in self._received.copy().values() if each.with_files]
         found = [files.get(path.name) for each in messages for files in (each.files or {}).values()]
         return [text for text in found if text]
 
@@ -208,11 +220,9 @@ class RunFolderMirror:
 
     def _drop_forgotten_machines(self) -> None:
         known = {each.id for each in self.roster.others}
-        self._heard_in_run &= known
         self.servers.drop_statuses_except(known)
-        for by_machine in (self._messages, self._whole_statuses, self._status_versions):
-            for id in by_machine.keys() - known:
-                del by_machine[id]
+        for id in self._received.keys() - known:
+            del self._received[id]
 
     def _published_files(self) -> tuple[Files, Files]:
         """Return our workers' files: those that rarely change, and those that often do."""
@@ -269,20 +279,22 @@ class RunFolderMirror:
                     self.own.raise_version_above(member.version)
             if sender.id == self.own.member.id:
                 return
+            received = self._received[sender.id]
             if message.changing_files is not None:
-                _keep_latest(self._whole_statuses, message)
+                received.whole_status = _later(received.whole_status, message)
             elif message.files is not None:
-                _keep_latest(self._messages, message)
+                received.with_files = _later(received.with_files, message)
             elif is_new:
-                if self._status_versions.get(sender.id) == sender.version:
+                if received.status_version == sender.version:
                     return  # another server has delivered it already
-                self._status_versions[sender.id] = sender.version
+                received.status_version = sender.version
             with warn_on_os_error(f"update {self._folder.path}"):  # each status is another attempt
                 self._write_files_of(sender)
 
     def _write_files_of(self, sender: MembershipRecord) -> None:
         """Write the files received from `sender`, except for workers that another machine runs."""
-        message = self._messages.get(sender.id)
+        received = self._received[sender.id]
+        message = received.with_files
         if message is None or message.files is None or sender.id in self.roster.removed:
             return
         present = self.roster.present
@@ -293,12 +305,11 @@ class RunFolderMirror:
         if self._only_present:
             if not run:
                 return
-            if is_present:
-                self._heard_in_run.add(sender.id)
-            if sender.id not in self._heard_in_run:
+            received.is_heard_in_run |= is_present
+            if not received.is_heard_in_run:
                 return
         taken = {worker for each in present if not is_present for worker in each.workers}
-        status = self._whole_statuses.get(sender.id, message)
+        status = received.whole_status or message
         changing = (status.changing_files or {}) if status.sender.run == message.sender.run else {}
         for worker, files in message.files.items():
             if worker not in taken:
@@ -319,10 +330,8 @@ class RunFolderMirror:
                 write_atomic(path, data)
 
 
-def _keep_latest(messages: dict[str, MachineMessage], message: MachineMessage) -> None:
-    before = messages.get(message.sender.id)
-    if before is None or message.sender.version > before.sender.version:
-        messages[message.sender.id] = message
+def _later(before: MachineMessage | None, new: MachineMessage) -> MachineMessage:
+    return new if before is None or new.sender.version > before.sender.version else before
 
 
 def _urgent_status_fields(member: MembershipRecord) -> object:

@@ -86,7 +86,7 @@ def launch(
     config: Config,
     out: Path,
     *,
-    on_status: Callable[[list[WorkerStatus]], object] | None = None,
+    on_status: OnStatus | None = None,
     resume: RunRecord | None = None,
     here: Sequence[int] = (),
     script: Path | None = None,
@@ -149,6 +149,80 @@ def launch(
     }
 
 
+class StartGate:
+    """Holds back the workers of this machine, which are `here`, until all of the run can begin."""
+
+    def __init__(
+        self, processes: list[WorkerProcess], files: RunFolder, run: RunRecord, here: Sequence[int]
+    ) -> None:
+        self._processes = processes
+        self._files = files
+        self._run = run
+        self._here = here
+        self._ready_s: float | None = None  # when all workers of this machine were first ready
+
+    @property
+    def refresh_s(self) -> float:
+        """How long the supervisor may wait for reports."""
+        is_recent = self._ready_s is not None and time.perf_counter() < self._ready_s + GATE_S
+        is_waiting = any(process.state == "ready" for process in self._processes)
+        return GATE_REFRESH_S if is_recent and is_waiting else REFRESH_S
+
+    def report_absent_workers(self, least: int | None) -> None:
+        """Tell local workers not to wait for absent peers, once `least` have started.
+
+        Workers that need another's model go on waiting until one of the others has an address.
+        """
+        starting = any(process.state == "starting" for process in self._processes)
+        if not (self._here and least and starting):
+            return
+        endpoints = Endpoints(self._files.path)
+        others = {*range(self._run.workers), *endpoints.workers()} - {*self._here}
+        started = [worker for worker in others if self._files.worker(worker).endpoint.exists()]
+        if self._run.returning and not any(endpoints.find(worker).address for worker in started):
+            return
+        if len(self._here) + len(started) >= least:
+            for worker in others - {*started}:
+                endpoints.publish(worker, Endpoint(gone=NOT_STARTED))
+
+    def follow_late_workers(self) -> None:
+        """Note workers that the others begin without, and end those that are no longer needed."""
+        endpoints = Endpoints(self._files.path)
+        is_merging = any(each.state == "merging" for each in self._processes)
+        for process in self._processes:
+            if process.state not in STARTING or process.phase > 1:
+                continue
+            if endpoints.find(process.worker).gone == SLOW_START:
+                process.is_late = True
+                process.rejoining = True
+            if process.is_late and (is_merging or process.is_behind(self._processes)):
+                process.child.kill()
+                process.child.join()
+                process.status["state"] = "left"
+                endpoints.publish(process.worker, Endpoint(gone=SLOW_START))
+
+    def open_if_ready(self, control: StartStopControl) -> None:
+        """Let all workers begin to train at the same time, when the last one is ready."""
+        awaited = [each for each in self._processes if each.state == "ready" or not each.is_late]
+        waiting = {process.state for process in awaited} & {*STARTING}
+        if waiting != {"ready"}:
+            return
+        if self._ready_s is None:
+            self._ready_s = time.perf_counter()
+            self._publish_ready()
+        if control.may_begin():
+            for process in self._processes:
+                if process.state == "ready":  # the others train already if this one was restarted
+                    process.status["state"] = "training"
+                    with contextlib.suppress(OSError):
+                        process.child.pipe.send("go")
+            self._publish_ready(began=True)
+
+    def _publish_ready(self, began: bool = False) -> None:
+        for worker in self._here:
+            write_stored(self._files.worker(worker).ready, {"began": began})
+
+
 class Supervisor:
     """Starts, watches, restarts and ends the worker processes of this machine.
 
@@ -196,7 +270,7 @@ class Supervisor:
         assigned = msgspec.structs.replace(self.config, runtime=runtime)
         self._assigned = secret_arguments.reveal(assigned)
         self._unseen = UnseenPrograms(self.processes if config.script.is_set else [])
-        self._ready_s: float | None = None  # when all workers of this machine were first ready
+        self._gate = StartGate(self.processes, self._files, run, self._here)
         self._merged = set[int]()  # workers in the merged model, as a worker that is done reports
         self._is_late = bool(run.returning) and has_training_begun(self._files)
 
@@ -282,10 +356,10 @@ class Supervisor:
             self._check_sites()
             control.change_workers(self)
             self._unseen.check()
-            self._report_absent_workers()
+            self._gate.report_absent_workers(self.config.runtime.min_workers)
             self._record_early_exits()
-            self._follow_late_workers()
-            self._open_start_gate(control)
+            self._gate.follow_late_workers()
+            self._gate.open_if_ready(control)
             self._end_workers_that_missed_the_merge()
             self._release_stopped_workers()
             on_status(self.status)
@@ -295,15 +369,9 @@ class Supervisor:
     def _receive_reports(self, processes: list[WorkerProcess]) -> None:
         """Wait until one of `processes` reports something or ends, and read the reports."""
         pipes = [each.child.pipe for each in processes if not each.child.pipe.closed]
-        wait([*pipes, *(each.child.sentinel for each in processes)], self._refresh_s)
+        wait([*pipes, *(each.child.sentinel for each in processes)], self._gate.refresh_s)
         for process in processes:
             process.receive()
-
-    @property
-    def _refresh_s(self) -> float:
-        is_recent = self._ready_s is not None and time.perf_counter() < self._ready_s + GATE_S
-        is_waiting = any(process.state == "ready" for process in self.processes)
-        return GATE_REFRESH_S if is_recent and is_waiting else REFRESH_S
 
     def _check_sites(self) -> None:
         """Raise InputError if this is a run of sites that cannot train one model."""
@@ -311,61 +379,6 @@ class Supervisor:
         if config.has_sites and config.script.is_set and self._run.group_size > 1:
             is_late = self._is_late or any(each.rejoining for each in self.processes)
             check_sites(self._files, self._run.name, self.processes, is_late)
-
-    def _report_absent_workers(self) -> None:
-        """Tell local workers not to wait for absent peers, once `min_workers` have started.
-
-        Workers that need another's model go on waiting until one of the others has an address.
-        """
-        least = self.config.runtime.min_workers
-        starting = any(process.state == "starting" for process in self.processes)
-        if not (self._here and least and starting):
-            return
-        endpoints = Endpoints(self.out)
-        others = {*range(self._run.workers), *endpoints.workers()} - {*self._here}
-        started = [worker for worker in others if self._files.worker(worker).endpoint.exists()]
-        if self._run.returning and not any(endpoints.find(worker).address for worker in started):
-            return
-        if len(self._here) + len(started) >= least:
-            for worker in others - {*started}:
-                endpoints.publish(worker, Endpoint(gone=NOT_STARTED))
-
-    def _follow_late_workers(self) -> None:
-        """Note workers that the others begin without, and end those that are no longer needed."""
-        endpoints = Endpoints(self.out)
-        is_merging = any(each.state == "merging" for each in self.processes)
-        for process in self.processes:
-            if process.state not in STARTING or process.phase > 1:
-                continue
-            if endpoints.find(process.worker).gone == SLOW_START:
-                process.is_late = True
-                process.rejoining = True
-            if process.is_late and (is_merging or self._is_worker_behind(process)):
-                process.child.kill()
-                process.child.join()
-                process.status["state"] = "left"
-                endpoints.publish(process.worker, Endpoint(gone=SLOW_START))
-
-    def _open_start_gate(self, control: StartStopControl) -> None:
-        """Let all workers begin to train at the same time, when the last one is ready."""
-        awaited = [each for each in self.processes if each.state == "ready" or not each.is_late]
-        waiting = {process.state for process in awaited} & {*STARTING}
-        if waiting != {"ready"}:
-            return
-        if self._ready_s is None:
-            self._ready_s = time.perf_counter()
-            self._publish_ready()
-        if control.may_begin():
-            for process in self.processes:
-                if process.state == "ready":  # the others train already if this one was restarted
-                    process.status["state"] = "training"
-                    with contextlib.suppress(OSError):
-                        process.child.pipe.send("go")
-            self._publish_ready(began=True)
-
-    def _publish_ready(self, began: bool = False) -> None:
-        for worker in self._here:
-            write_stored(self._files.worker(worker).ready, {"began": began})
 
     def _end_workers_that_missed_the_merge(self) -> None:
         """End workers that cannot be merged any more, so that the run ends.
@@ -380,7 +393,7 @@ class Supervisor:
         )
         patience_s = self.config.runtime.dead_s + FROZEN_S
         for process in running:
-            behind = self._is_worker_behind(process)
+            behind = process.is_behind(self.processes)
             if not behind and not all_suspended:
                 continue
             event = "the others were merged" if behind else "all others had died"
@@ -392,10 +405,6 @@ class Supervisor:
             elif frozen and time.perf_counter() > process.reported_s + patience_s:
                 process.end(f"reported nothing for {patience_s:.0f} s after {event}")
 
-    def _is_worker_behind(self, process: WorkerProcess) -> bool:
-        """Return whether another worker is done, or has reached a later training phase."""
-        return any(each.state == "done" or each.phase > process.phase for each in self.processes)
-
     def _record_early_exits(self) -> None:
         """Record a fault for each worker whose script exited while others began another training
         phase, and tell the others not to wait for it."""
@@ -406,8 +415,7 @@ class Supervisor:
             if process.state == "done" and process.phase < latest:
                 process.status["state"] = "dead"
                 what = f"its script ended after training {process.phase}, but others train again"
-                at_s = round(time.perf_counter() - self._origin_s, 3)
-                self.faults.append({"worker": process.worker, "at_s": at_s, "what": what})
+                self.faults.append(self._event(process, what))
                 Endpoints(self.out).publish(process.worker, Endpoint(gone=what))
 
     def _release_stopped_workers(self) -> None:
@@ -498,8 +506,7 @@ class Supervisor:
         if reason.input_error is not None and not started:
             self._check_sites()  # other classes are the reason for another shape
             raise reason.input_error(reason.text)
-        at_s = round(time.perf_counter() - self._origin_s, 3)
-        event: FaultRecord = {"worker": process.worker, "at_s": at_s, "what": reason.text}
+        event = self._event(process, reason.text)
         if not reason.final and self._restart_worker(process):
             self.restarts.append(event)
         else:
@@ -510,6 +517,10 @@ class Supervisor:
             if self._here and is_private(self.config):
                 gone = process.status.get("error_class", "it has failed")
             Endpoints(self.out).publish(process.worker, Endpoint(gone=gone))
+
+    def _event(self, process: WorkerProcess, what: str) -> FaultRecord:
+        at_s = round(time.perf_counter() - self._origin_s, 3)
+        return {"worker": process.worker, "at_s": at_s, "what": what}
 
     def _has_ended_for_lack_of_peers(self, process: WorkerProcess) -> bool:
         """Return whether a worker has given up only because all its neighbours had failed."""
@@ -584,37 +595,14 @@ class Supervisor:
 
     def outcome(self) -> Outcome:
         """Return the outcome of the run: the workers' results, faults and restarts."""
-        results = [self._worker_result(process) for process in self.processes]
+        latest = max(each.phase for each in self.processes)
+        results = [each.result(1 if self._run.apart else latest) for each in self.processes]
         return {
             "faults": self.faults,
             "restarts": self.restarts,
             "seed": self.config.seed,
             **combine_results(results, self.out),
         }
-
-    def _worker_result(self, process: WorkerProcess) -> WorkerResult:
-        """Return a worker's result for the last training phase, or a stub if it sent none."""
-        ended = "unsaid" if process.status.get("gossip") else "none"
-        if process.is_late and process.state == "left":
-            ended = "left"
-        unreported: WorkerResult = {
-            "id": process.worker,
-            "steps": process.status["step"],
-            "ended": ended,
-        }
-        if "shared_steps" in process.status:
-            unreported["shared_steps"] = process.status["shared_steps"]
-        if process.phase > 1:
-            unreported["phase"] = process.phase
-        latest = max(each.phase for each in self.processes)
-        if process.phase < latest and not self._run.apart:
-            return unreported
-        result = process.status.get("result", unreported)
-        if change := process.status.get("changed_after_merge"):
-            result["changed_after_merge"] = change
-        if "sooner" in result:  # the script may have gone on after the merge
-            result["sooner"] = process.status.get("sooner", result["sooner"])
-        return result
 
 
 def combine_results(results: list[WorkerResult], out: Path) -> Outcome:

@@ -12,7 +12,7 @@ from typing import NamedTuple, cast
 
 from decent import errors
 from decent.errors import ConfigError, InputError, InputWarning
-from decent.files.records import PartLimits, WorkerStatus
+from decent.files.records import PartLimits, WorkerResult, WorkerStatus
 from decent.files.run_folder import WorkerFolder
 from decent.inputs.credentials import hide_in_arguments
 from decent.process.failure import describe_last_output
@@ -89,6 +89,10 @@ class WorkerProcess:
         """The training phase that the worker is in, from 1; a script may train several times."""
         return self.status.get("phase", 1)
 
+    def is_behind(self, others: Sequence[WorkerProcess]) -> bool:
+        """Return whether one of the `others` is done, or has reached a later training phase."""
+        return any(each.state == "done" or each.phase > self.phase for each in others)
+
     def receive(self) -> None:
         """Read the worker's pending status messages from its pipe.
 
@@ -133,6 +137,29 @@ class WorkerProcess:
             return ExitReason(kind, text, final=True)
         is_final = kind in (errors.DeclaredDead, errors.NoOtherWorker, errors.SiteMissing)
         return ExitReason(None, text, final=is_final)
+
+    def result(self, phase: int) -> WorkerResult:
+        """Return the worker's result, or a stub if it has sent none or has not reached `phase`."""
+        ended = "unsaid" if self.status.get("gossip") else "none"
+        if self.is_late and self.state == "left":
+            ended = "left"
+        unreported: WorkerResult = {
+            "id": self.worker,
+            "steps": self.status["step"],
+            "ended": ended,
+        }
+        if "shared_steps" in self.status:
+            unreported["shared_steps"] = self.status["shared_steps"]
+        if self.phase > 1:
+            unreported["phase"] = self.phase
+        if self.phase < phase:
+            return unreported
+        result = self.status.get("result", unreported)
+        if change := self.status.get("changed_after_merge"):
+            result["changed_after_merge"] = change
+        if "sooner" in result:  # the script may have gone on after the merge
+            result["sooner"] = self.status.get("sooner", result["sooner"])
+        return result
 
     def end(self, why: str) -> None:
         """Kill the worker's process and all processes that it has started."""
