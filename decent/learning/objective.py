@@ -28,7 +28,7 @@ from decent.learning.trainer import torch_seed
 from decent.model.vector import Layout, load_vector, to_vector
 from decent.schedule import stream
 
-PART = 256
+TILE_ROWS = 256
 """rows that are processed at once"""
 
 
@@ -112,10 +112,10 @@ def starting_points(task: Task, workers: int, seed: int, init: Literal["common",
 
 
 def consensus_distance(points: Tensor) -> float:
-    """Return mean_i ‖x_i − x̄‖² over the rows of `points`, which are processed in parts."""
+    """Return mean_i ‖x_i − x̄‖² over the rows of `points`, which are processed in tiles."""
     mean = points.mean(0)
-    parts = torch.split(points, PART)
-    return sum(float((part - mean).cpu().double().square().sum()) for part in parts) / len(points)
+    tiles = torch.split(points, TILE_ROWS)
+    return sum(float((tile - mean).cpu().double().square().sum()) for tile in tiles) / len(points)
 
 
 # any task as an objective
@@ -138,19 +138,20 @@ class BatchedTask(Objective):
     The parameters of k workers are views of rows [k, d]; each worker has its own buffers, such as
     norm statistics. Batches equal those that each worker's `Trainer` draws in a run of this seed.
     Data sets that several workers share are stored once. The loss must depend only on the model and
-    the batch. If vmap does not support it, the workers are processed one after the other, and
-    `one_by_one` is true.
+    the batch.
     """
 
     def __init__(
         self, task: Task, workers: int, seed: int, batch_size: int, device: str = "cpu"
     ) -> None:
-        self.n, self.device = workers, torch.device(device)
+        self.n = workers
+        self.device = torch.device(device)
         torch.manual_seed(torch_seed(seed, "init"))
         self._loss = _Loss(task, task.model().to(self.device))
         self._layout = Layout.of(self._loss.model)
         self.shapes = self._layout.shapes
-        self.size, self.dtype = self._layout.numel, getattr(torch, self._layout.dtype)
+        self.size = self._layout.numel
+        self.dtype = getattr(torch, self._layout.dtype)
         self._buffers = {
             name: buffer.expand(workers, *buffer.shape).clone()
             for name, buffer in self._loss.named_buffers()
@@ -158,14 +159,10 @@ class BatchedTask(Objective):
         shares = [_data_as_tensors(task, worker, workers) for worker in range(workers)]
         self.samples = [len(tensors[0]) for tensors in shares]
         self._columns, self._offsets = _concatenate_data(shares, self.device)
-        self._seed, self._batch_size = seed, batch_size
+        self._seed = seed
+        self._batch_size = batch_size
         self._batches = [self._endless_batches(worker, "batches") for worker in range(workers)]
-        gradient = grad(self._gradient_of_one_worker, has_aux=True)
-        self._alone, self._together = gradient, vmap(gradient, randomness="different")
-        self.one_by_one = False
-        self._gradient_function: Callable[..., Gradients] | None = None
-        self._seen: Counter[Kind] = Counter()
-        self._traced: dict[Kind, Callable[..., Any]] = {}
+        self.gradient = BatchedGradient(self._loss)
         self.tile = max(16, TILE_BYTES // (self.size * self.dtype.itemsize))
 
     def draw(self, workers: Tensor) -> Tensor:
@@ -178,9 +175,7 @@ class BatchedTask(Objective):
     ) -> tuple[Tensor, Tensor | None]:
         batch = [column[drawn] for column in self._columns]
         buffers = {name: each.index_select(0, workers) for name, each in self._buffers.items()}
-        gradients, (losses, buffers) = self._compute_gradients(
-            self._parameter_views(points), buffers, batch
-        )
+        gradients, (losses, buffers) = self.gradient(self._parameter_views(points), buffers, batch)
         for name, each in buffers.items():
             self._buffers[name].index_copy_(0, workers, each)
         parts = [gradients[PREFIX + name] for name in self._layout.names]
@@ -208,10 +203,9 @@ class BatchedTask(Objective):
 
     def _endless_batches(self, worker: int, name: str) -> Iterator[Indices]:
         """Yield one worker's batches without end, as indices into the concatenated data."""
-        rng, offset = stream(self._seed, name, worker), self._offsets[worker]
-        return (
-            rows + offset for rows in batch_indices(self.samples[worker], self._batch_size, rng)
-        )
+        rng = stream(self._seed, name, worker)
+        batches = batch_indices(self.samples[worker], self._batch_size, rng)
+        return (rows + self._offsets[worker] for rows in batches)
 
     def _parameter_views(self, rows: Tensor) -> Tensors:
         """Return the parameters in all `rows` [k, d] as views [k, *shape]."""
@@ -219,17 +213,31 @@ class BatchedTask(Objective):
         parts = zip(layout.names, torch.split(rows, layout.sizes, 1), layout.shapes, strict=True)
         return {PREFIX + name: part.view(len(rows), *shape) for name, part, shape in parts}
 
-    def _compute_gradients(self, *inputs: Any) -> Gradients:
-        """Compute gradients from parameters, buffers and batches, with a row for each worker."""
-        if self._gradient_function is None:
-            self._gradient_function = self._gradients_with_vmap
-            try:
-                _call_without_side_effects(
-                    self._together, *inputs
-                )  # it may fail after it has changed buffers
+
+class BatchedGradient:
+    """Computes the gradient of a `loss` from parameters, buffers and batches, a row per worker.
+
+    If vmap does not support the loss, the workers are processed `one_by_one`.
+    """
+
+    def __init__(self, loss: nn.Module) -> None:
+        self._loss = loss
+        self._alone = grad(self._gradient_of_one_worker, has_aux=True)
+        self._together = vmap(self._alone, randomness="different")
+        self.one_by_one: bool | None = None  # None before the first call
+        self._seen: Counter[Kind] = Counter()
+        self._traced: dict[Kind, Callable[..., Any]] = {}
+
+    def __call__(self, *inputs: Any) -> Gradients:
+        if self.one_by_one is None:
+            self.one_by_one = False
+            try:  # it may fail after it has changed buffers
+                _call_without_side_effects(self._together, *inputs)
             except RuntimeError, NotImplementedError:
-                self._gradient_function, self.one_by_one = self._gradients_in_loop, True
-        return self._gradient_function(*inputs)
+                self.one_by_one = True
+        if self.one_by_one:
+            return self._gradients_in_loop(*inputs)
+        return self._gradients_with_vmap(*inputs)
 
     def _gradients_in_loop(self, *inputs: Any) -> Gradients:
         """Compute the gradients worker by worker, for a loss that vmap does not support."""
@@ -278,7 +286,8 @@ class _Loss(nn.Module):
 
     def __init__(self, task: Task, model: nn.Module) -> None:
         super().__init__()
-        self.task, self.model = task, model.train()
+        self.task = task
+        self.model = model.train()
 
     def forward(self, batch: list[Tensor]) -> Tensor:
         return self.task.loss(self.model, batch)

@@ -46,6 +46,29 @@ SMOOTHING = 0.99
 """weight of the previous value in the smoothed loss"""
 
 
+class BatchStream:
+    """The endless batches of one worker's `data`, of which so many were `drawn`."""
+
+    def __init__(self, task: Task, data: Any, size: int, seed: int, worker: int) -> None:
+        self.data = data
+        self._task = task
+        self._size = size
+        self._new_rng = partial(stream, seed, "batches", worker)
+        self.start(drawn=0)
+
+    def start(self, drawn: int) -> None:
+        """Begin again, after the first `drawn` batches."""
+        self.drawn = drawn
+        if hasattr(self._task, "batches"):
+            self._batches = self._task.batches(self.data, self._size)
+        else:
+            self._batches = endless_batches(self.data, self._size, self._new_rng(), drawn)
+
+    def draw(self) -> Any:
+        self.drawn += 1
+        return next(self._batches)
+
+
 class Trainer:
     """Trains the model of one worker.
 
@@ -77,20 +100,20 @@ class Trainer:
         self.loss = math.nan
         """moving average of the loss"""
         self._name = named[-1] if named else f"worker {worker}"
-        self._data = worker_dataset(task, worker % workers, workers)  # a run may have grown
-        self.samples = len(self._data)  # type: ignore[arg-type]
+        data = worker_dataset(task, worker % workers, workers)  # a run may have grown
+        self.samples = len(data)  # type: ignore[arg-type]
         self.is_exact = _has_exact_gradients(task, workers)
         self.batch_size = self.samples if self.is_exact else batch_size
-        self.parts = 1
+        self.micro_batches = 1
         """the number of micro-batches in a batch"""
         if recipe is not None and not self.is_exact:
-            self.parts = count_micro_batches(batch_size, recipe.micro_batch)
-        self._start_batches(drawn=0)
-        self._around_update = getattr(task, "around_update", nullcontext)
+            self.micro_batches = count_micro_batches(batch_size, recipe.micro_batch)
+        self._stream = BatchStream(task, data, self.batch_size // self.micro_batches, seed, worker)
         self._random = torch.get_rng_state()
+        own = [worker] if init == "own" and not named else []
         make = optimizer or getattr(task, "optimizer", default_optimizer)
         with self._using_own_rng_state():
-            torch.manual_seed(torch_seed(seed, *self._init_seed_labels(init, named)))
+            torch.manual_seed(torch_seed(seed, *named, "init", *own))
             self.model = task.model().to(device)
             torch.manual_seed(torch_seed(seed, *(named or ("torch", worker))))
             self.optimizer: torch.optim.Optimizer = make(self.model)
@@ -106,31 +129,20 @@ class Trainer:
             self._average = WeightAverage(self._optimized_tensors, recipe.ema)
         self.model.train()
 
-    def _init_seed_labels(
-        self, init: Literal["common", "own"], named: Sequence[str]
-    ) -> list[str | int]:
-        """Return the labels from which the seed of the initial weights is derived."""
-        if named:
-            return [*named, "init"]
-        if init == "own":
-            return ["init", self.worker]
-        return ["init"]
-
     def step(self) -> float:
         """Make one local step, and return the loss before it."""
-        return self.update([self.next_batch() for _ in range(self.parts)])
+        return self.update([self.next_batch() for _ in range(self.micro_batches)])
 
     def next_batch(self) -> Any:
         """Return this worker's next batch, or its next micro-batch with gradient accumulation."""
-        self._drawn += 1
         with self._using_own_rng_state():
-            return next(self._stream)
+            return self._stream.draw()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the training, except the model's and the optimizer's."""
         return {
             "steps": self.steps,
-            "drawn": self._drawn,
+            "drawn": self._stream.drawn,
             "random": self._random,
             "loss": self.loss,
             "seconds": self.seconds,
@@ -146,22 +158,12 @@ class Trainer:
         if self._average is not None:
             for own, kept in zip(self._average.values, state["average"], strict=True):
                 own.copy_(kept)
-        self._start_batches(state["drawn"])
+        self._stream.start(state["drawn"])
 
     def skip(self, steps: int) -> None:
         """Continue at this number of steps, and skip the batches of the steps before."""
         self.steps = steps
-        self._start_batches(steps * self.parts)
-
-    def _start_batches(self, drawn: int) -> None:
-        """Start the batch iterator, skipping the first `drawn` micro-batches."""
-        self._drawn = drawn
-        size = self.batch_size // self.parts
-        if hasattr(self.task, "batches"):
-            self._stream = self.task.batches(self._data, size)
-        else:
-            rng = stream(self.seed, "batches", self.worker)
-            self._stream = endless_batches(self._data, size, rng, drawn)
+        self._stream.start(steps * self.micro_batches)
 
     def update(self, batches: Sequence[Any]) -> float:
         """Make one optimizer step with the mean gradient on `batches`, and return their mean loss.
@@ -178,7 +180,7 @@ class Trainer:
                 loss.backward()  # type: ignore[no-untyped-call]
             if self.recipe is not None:
                 self._apply_recipe(self.recipe)
-            with self._around_update(self):
+            with getattr(self.task, "around_update", nullcontext)(self):
                 self.optimizer.step()
         self.steps += 1
         if self._average is not None:
@@ -264,7 +266,7 @@ class Trainer:
         They are drawn independently of the batches for training.
         """
         rng = stream(self.seed, "recalibration", self.worker)
-        return list(islice(endless_batches(self._data, self.batch_size, rng), count))
+        return list(islice(endless_batches(self._stream.data, self.batch_size, rng), count))
 
     def keep(self) -> None:
         """Let the task save the final model, if it has a `keep` method."""
@@ -311,9 +313,8 @@ class Trainer:
             chosen, recipe = split_options(config.optimizer, config.steps)
             own = getattr(task, "optimizer", default_optimizer)
             make = partial(make_optimizer, chosen, own=own)
-        if (
-            hasattr(task, "expect_samples") and config.merge.name != "weighted"
-        ):  # which counts all data
+        counts_all_data = config.merge.name == "weighted"
+        if hasattr(task, "expect_samples") and not counts_all_data:
             task.expect_samples(config.steps * config.batch_size)
         return cls(
             task, worker, workers, config.seed, config.batch_size, config.init, make, recipe, device

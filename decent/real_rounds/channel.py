@@ -48,8 +48,10 @@ class RealChannel(EncodingChannel):
         return np.zeros(np.count_nonzero(edges == self.me), dtype=np.int64)
 
     def swap(self, edges: Ints, messages: Tensor) -> tuple[Tensor, Tensor]:
-        # A method may leave out the edges of other processes, so count n times this worker's half.
-        self.exchanges += self.n * len(messages) / 2 - len(edges)
+        # The base class counts all `edges`, but a method may leave out those of other processes.
+        # So estimate the run's exchanges: n workers have as many ends as this one, and an edge two.
+        estimated = self.n * len(messages) / 2
+        self.exchanges += estimated - len(edges)
         return super().swap(edges, messages)
 
     def gather(self, value: float) -> list[float]:

@@ -183,8 +183,10 @@ class TrainerObjective(Objective):
         with torch.random.fork_rng([]):  # dropout must not draw from the method's generator
             seed = torch_seed(trainer.seed, "torch", trainer.worker, trainer.steps)
             torch.default_generator.manual_seed(seed)
-            for _ in range(trainer.parts):
-                loss = trainer.task.loss(trainer.model, trainer.next_batch()) / trainer.parts
+            for _ in range(trainer.micro_batches):
+                loss = (
+                    trainer.task.loss(trainer.model, trainer.next_batch()) / trainer.micro_batches
+                )
                 loss.backward()  # type: ignore[no-untyped-call]
                 total += loss.item()
         trainer.steps += 1

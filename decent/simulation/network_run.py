@@ -2,12 +2,11 @@
 
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
-from typing import Any
 
 import numpy as np
 import torch
@@ -16,13 +15,12 @@ from torch import Tensor, nn
 from decent.config import Config
 from decent.errors import ConfigError, RuntimeFault
 from decent.files.journal import Journal
-from decent.files.records import FaultRecord, HeldOut, Outcome, WorkerResult, WorkerStatus
+from decent.files.records import FaultRecord, Outcome, WorkerResult, WorkerStatus
 from decent.files.run_folder import RunFolder
-from decent.inputs.churn import Change, read_churn
+from decent.inputs.churn import read_churn
 from decent.learning import Trainer
 from decent.learning.curve_budget import AUTO_RECORDS, affordable_points
 from decent.learning.fingerprint import declared_fingerprint
-from decent.learning.held_out import compares_models, held_out_table
 from decent.learning.optimizer import check_step_size
 from decent.learning.result import ResultWriter
 from decent.learning.scaled_rates import ScaledRates, joint_lr_scaling_power
@@ -36,12 +34,12 @@ from decent.model.vector import (
     add_residual,
     bind_to_vector,
     learnable_parameters,
-    load_vector,
     to_vector,
 )
 from decent.runtime.shared.network_model import Network
 from decent.simulation.churn import ChurnReplay
 from decent.simulation.cluster import ABSENT, Cluster, step_durations
+from decent.simulation.comparison import ModelComparison
 from decent.simulation.simulated_run import RunCosts, SimulatedRun, Watch
 from decent.transport import configured
 from decent.worker import Driver, Ledger, Worker
@@ -71,6 +69,30 @@ def _check_devices(config: Config) -> None:
             )
 
 
+class CurveBudget:
+    """Measures how many points a curve can afford. It `is_open` until their number is chosen."""
+
+    def __init__(self, is_open: bool) -> None:
+        self.is_open = is_open
+        self._first_point_s = 0.0
+        self._began_s = 0.0  # the processor time when training began
+
+    def time_first_point(self, record: Callable[[], None]) -> None:
+        started_s = time.process_time()
+        record()
+        self._began_s = time.process_time()
+        self._first_point_s = self._began_s - started_s
+
+    def close(self, factor: int, intervals: int) -> int:
+        """Return the affordable points, after the first of so many `intervals` of training.
+
+        Each takes `factor` times as long as the first one.
+        """
+        self.is_open = False
+        training_s = (time.process_time() - self._began_s) * intervals
+        return affordable_points(self._first_point_s * factor, training_s)
+
+
 class NetworkRun(SimulatedRun):
     """A simulated run of `config`: real worker code on a modelled network, in virtual time."""
 
@@ -90,19 +112,14 @@ class NetworkRun(SimulatedRun):
         self.losses = [math.nan] * n
         self._steps = [0] * n  # the run's step at each worker
         self._all_steps = 0  # their sum
-        self._start_point_s = 0.0  # the processor time of the curve's first point
-        self._began_s = 0.0  # the processor time when training began
-        self._may_record_less = asked == "auto"
+        self._budget = CurveBudget(is_open=asked == "auto")
         self._hooks = [ExitStack() for _ in range(n)]  # of each worker on its optimizer
         self._journals: dict[Path | None, Journal] = {}
         self._metrics = [
             self._open_journal(RunFolder(out).worker(me).metrics if out else None)
             for me in range(n)
         ]
-        self.held_out: HeldOut | None = None
-        self._compared: list[Vector] = []  # on held-out data: the initial model, then each own
-        if compares_models(self.task):
-            self._compared.append(to_vector(self.trainers[0].model))
+        self._comparison = ModelComparison(self.trainers)
         self.writers = [
             ResultWriter(
                 me,
@@ -132,23 +149,12 @@ class NetworkRun(SimulatedRun):
             absent=churn.absent_at_start if churn else (),
         )
         self._replay = ChurnReplay(self.cluster, churn, self._before_change) if churn else None
-        self._lost: list[WorkerResult] = []  # of the machines that were removed
         self._at_change = RunCosts(0, 0, 0), (0.0, 0.0)  # in all, and for an average machine
 
-    def _before_change(self, change: Change) -> None:
+    def _before_change(self) -> None:
         """Keep the costs so far, because a machine is about to join or to be lost."""
         costs = self.costs()
         self._at_change = costs, self.per_worker(costs)
-        if not change.joins:
-            worker = self.cluster.workers[change.worker]
-            result: WorkerResult = {
-                "id": worker.me,
-                "name": self._present()[worker.me],
-                "steps": worker.run_progress.step,
-                "own_steps": worker.context.clock.steps,
-                "stats": worker.context.stats.as_dict(),
-            }
-            self._lost.append(result)
 
     def _present(self) -> dict[int, str]:
         """Return the names of the machines that are in the run, by their workers."""
@@ -251,10 +257,7 @@ class NetworkRun(SimulatedRun):
             return cluster.finished()
 
         try:
-            started_s = time.process_time()
-            self.record()
-            self._began_s = time.process_time()
-            self._start_point_s = self._began_s - started_s
+            self._budget.time_first_point(self.record)
             self.cluster.run(until=finished)
         finally:
             self.close()
@@ -281,19 +284,16 @@ class NetworkRun(SimulatedRun):
         while len(down) < self.n and len(self.curve) <= self.records:
             if done * self.records < planned * len(self.curve):
                 return
-            if self._may_record_less:
+            if self._budget.is_open:
                 self._fit_curve_to_budget()
             else:
                 self.record()
 
     def _fit_curve_to_budget(self) -> None:
         """Choose the number of points, when the first one after the start would be due."""
-        self._may_record_less = False
-        training_s = (time.process_time() - self._began_s) * self.records
-        point_s = self._start_point_s
-        if self.config.init == "common":  # then only one model was measured
-            point_s *= 1 + min(self.n, self.measured)
-        affordable = affordable_points(point_s, training_s)
+        # With a common start, only one model was measured in the first point.
+        models = 1 + min(self.n, self.measured) if self.config.init == "common" else 1
+        affordable = self._budget.close(models, self.records)
         self.records = max(1, min(self.records, affordable))
         if not affordable:
             self.measured = 1
@@ -307,13 +307,14 @@ class NetworkRun(SimulatedRun):
     def costs(self) -> RunCosts:
         """Return the costs so far; a mean over all workers is n − 1 exchanges."""
         contexts = [self.cluster.workers[me].context for me in self._present()]
-        stats = [vars(each.stats) for each in contexts] + [each["stats"] for each in self._lost]
+        lost = self._replay.lost if self._replay else []
+        stats = [vars(each.stats) for each in contexts] + [each["stats"] for each in lost]
         means = [each["means"] for each in stats]
         ends = 2 if self.config.exchange.codec == "sign" else 1  # that count an exchange
         return RunCosts(
             time=self.cluster.now_s / self.config.simulation.step_s,
             gradients=sum(each.clock.steps for each in contexts)
-            + sum(each["own_steps"] for each in self._lost),
+            + sum(each["own_steps"] for each in lost),
             exchanges=sum(each["completed"] for each in stats) / ends + sum(means) - max(means),
             seconds=self.cluster.now_s,
             bytes=sum(each["bytes_sent"] for each in stats),
@@ -412,8 +413,7 @@ class NetworkRun(SimulatedRun):
         If several separate sets of workers have merged, the largest set is returned.
         """
         among = sets.main_result(each.among for each in self.writers)
-        if self._compared:
-            self._compared += [to_vector(self.trainers[me].model) for me in among]
+        self._comparison.add_own_models(among)
         merges = self.cluster.merges
         mean = merges[among[0]].result
         assert mean is not None
@@ -431,28 +431,8 @@ class NetworkRun(SimulatedRun):
 
     def evaluate_merged(self, model: nn.Module, among: list[int]) -> dict[str, float]:
         """Return the merged model's metrics, and compare it with the others on held-out data."""
-        if self._compared:
-            self.held_out = self._compare_on_held_out(among)
+        self._comparison.compare_with_merged(among)
         return self.trainers[among[0]].evaluate()
-
-    def _compare_on_held_out(self, among: Sequence[int]) -> HeldOut | None:
-        """Evaluate each compared vector and the merged model on every worker's held-out data.
-
-        Returns None if there are no held-out data.
-        """
-        model = self.trainers[among[0]].model
-        vectors = [*self._compared, to_vector(model)]
-        totals = np.zeros((len(vectors), len(among)))
-        counts = np.zeros(len(among))
-        for row, vector in enumerate(vectors):
-            load_vector(model, vector)
-            for column, me in enumerate(among):
-                task: Any = self.trainers[me].task
-                total, counts[column] = task.held_out_loss(model, me, self.topology.n)
-                totals[row, column] = total
-        if not counts.any():
-            return None
-        return held_out_table(self.task, among, totals, counts)
 
     def details(self) -> Outcome:
         """Return the curve, virtual time, faults and held-out losses, for the run's outcome."""
@@ -462,15 +442,15 @@ class NetworkRun(SimulatedRun):
             if cause != ABSENT
         ]
         outcome: Outcome = {**super().details(), "faults": faults}
-        if self._lost:
-            outcome["lost_machines"] = self._lost
+        if self._replay and self._replay.lost:
+            outcome["lost_machines"] = self._replay.lost
         if self._replay and self._replay.unused:
             outcome["notices"] = [
                 f"the run ended before the last {self._replay.unused} lines of the trace. To "
                 "replay all, raise steps or simulation.step_s"
             ]
-        if self.held_out is not None:
-            outcome["held_out"] = self.held_out
+        if self._comparison.table is not None:
+            outcome["held_out"] = self._comparison.table
         return outcome
 
     def close(self) -> None:

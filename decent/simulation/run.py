@@ -134,7 +134,7 @@ def _train_alone(trainers: Sequence[Trainer], steps: int) -> dict[str, float]:
     first = trainers[0]
     for step in range(steps):
         source = trainers[step % len(trainers)]
-        first.update([source.next_batch() for _ in range(source.parts)])
+        first.update([source.next_batch() for _ in range(source.micro_batches)])
     return first.evaluate()
 
 
@@ -150,7 +150,9 @@ def all_reduce(trainers: Sequence[Trainer], steps: int) -> tuple[dict[str, float
     Raises RuntimeFault if training diverges.
     """
     losses = [
-        trainers[0].update([each.next_batch() for each in trainers for _ in range(each.parts)])
+        trainers[0].update(
+            [each.next_batch() for each in trainers for _ in range(each.micro_batches)]
+        )
         for _ in range(steps)
     ]
     return trainers[0].evaluate(), fmean(losses[-max(1, steps // 10) :])

@@ -24,8 +24,8 @@ NOTICE = "these settings have no effect on this run: "
 
 # In the patterns below, * stands for the rest of a key.
 GRAPH = "topology.name"
-LINKS = "the links of topology.name"
-"""stands for the latencies, bandwidths and losses in a topology's file"""
+LINKS = "topology.links"
+"""no key of a configuration: it stands for the latencies and bandwidths in a topology's file"""
 LINK_KEYS = tuple(f"simulation.{key}" for key in ("latency_s", "bandwidth_mbps", "jitter", "loss"))
 OF_TOP_K = ("exchange.share", "exchange.bits")
 OF_PROTOCOL = (
@@ -93,7 +93,7 @@ def notices(config: Config, unused: Collection[str]) -> list[str]:
     """
     values = dotted_keys(config)
     named = [
-        key
+        f"the links of {GRAPH}" if key == LINKS else key
         for key in unused
         if not (key.startswith(("runtime.", "work.")) and values[key] == 0)  # or False
     ]

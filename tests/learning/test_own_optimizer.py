@@ -55,7 +55,9 @@ def test_a_name_replaces_the_optimizer_with_its_settings() -> None:
 
 
 def test_an_ideal_simulation_adjusts_it_too() -> None:
-    optimizer = IdealRun(configured("method=ideal", "optimizer.momentum=0.9")).engine.optimizer
+    optimizer = IdealRun(
+        configured("method=ideal", "optimizer.momentum=0.9")
+    ).engine.steps.optimizer
     assert isinstance(optimizer, SGD)
     assert (optimizer.lr, optimizer.momentum) == (0.3, 0.9)
 

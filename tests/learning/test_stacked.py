@@ -129,7 +129,7 @@ def test_gradients_are_those_of_autograd(
 ) -> None:
     """Whether or not the operations are traced, at once or later."""
     monkeypatch.setattr(module, "OFTEN", often)
-    assert not compare(Pictures(*layers), 12).one_by_one
+    assert not compare(Pictures(*layers), 12).gradient.one_by_one
 
 
 @pytest.mark.parametrize("often", [1, 100])
@@ -138,12 +138,12 @@ def test_models_that_vmap_does_not_support_are_computed_one_by_one(
     layers: tuple[str, ...], often: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "OFTEN", often)
-    assert compare(Pictures(*layers)).one_by_one
+    assert compare(Pictures(*layers)).gradient.one_by_one
 
 
 def test_digits_in_single_precision(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "OFTEN", 2)
-    assert not compare(Digits(hidden=16), rounds=30, tolerance=1e-6).one_by_one
+    assert not compare(Digits(hidden=16), rounds=30, tolerance=1e-6).gradient.one_by_one
 
 
 @pytest.mark.parametrize("samples", [[3, 3, 3], [1, 6, 4], [9, 2, 5]])

@@ -375,7 +375,7 @@ def test_real_processes_use_their_table_and_not_that_of_simulations(method: str)
         ("ridge", "", False, ""),
         ("ridge", "task=consensus method=dpsgd", False, ""),
         ("ridge", "batch_size=2", False, "batch_size"),
-        ("ridge", "topology=wan8 workers=8", False, unused.LINKS),
+        ("ridge", "topology=wan8 workers=8", False, "the links of topology.name"),
         ("finetune", "method=ideal", False, ""),
         ("digits", "method=dpsgd runtime.trace=false runtime.ledger=false", False, ""),
         ("digits", "method=dpsgd runtime.ledger=true", False, "runtime.ledger"),

@@ -40,6 +40,42 @@ TILE_BYTES = 24 << 20
 """The working set of a batch on a CPU. Larger batches are split, so that rows stay in cache."""
 
 
+class GradientSteps:
+    """Takes the local steps of so many `workers`, and keeps their latest `losses`."""
+
+    def __init__(
+        self, objective: Objective, optimizer: LocalOptimizer, workers: int, device: torch.device
+    ) -> None:
+        self.objective = objective.to(device)
+        self.optimizer = optimizer
+        self.losses = torch.full((workers,), torch.nan, device=device)
+        self._to_check: list[Tensor] = []  # a number for each gradient, finite if the gradient is
+
+    def take(self, rows: Tensor, workers: Tensor, drawn: Tensor, jumps: StateJumps) -> None:
+        """Apply a gradient and a step of the optimizer to each of `rows`."""
+        points = jumps.probe(rows)
+        local = workers if self.objective.n == len(self.losses) else workers % self.objective.n
+        gradients, losses = self.objective.gradients(points, local, drawn)
+        if losses is None:
+            self._to_check.append(gradients.sum(-1))
+        else:
+            self._to_check.append(losses)
+            self.losses.index_copy_(0, workers, losses.to(self.losses.dtype))
+        if jumps.residual is not None:
+            gradients += jumps.residual(rows)
+        if jumps.plain:
+            self.optimizer.step(points, gradients, workers)
+        else:
+            moved = self.optimizer.displacement(gradients, workers, points)
+            rows.addcmul_(moved[:, None], jumps.kick)
+
+    def were_finite(self) -> Tensor:
+        """Return for each gradient since the last call whether it was finite."""
+        finite = torch.isfinite(torch.cat(self._to_check)) if self._to_check else torch.ones(0)
+        self._to_check.clear()
+        return finite
+
+
 class Engine:
     """Simulates n workers on one tensor, with gradient steps and instantaneous exchanges.
 
@@ -79,13 +115,12 @@ class Engine:
         self.source = source
         self.workers = workers
         self.device = torch.device(device)
-        self.objective = objective.to(self.device)
-        self.optimizer = optimizer or SGD(-float(system.kick[0]))
+        optimizer = optimizer or SGD(-float(system.kick[0]))
+        self.steps = GradientSteps(objective, optimizer, workers, self.device)
         self.time = 0.0
         self.finished = False
         self.last = np.zeros(workers)  # for each worker, the time that its row is as of
         self.tally = np.zeros((3, workers), dtype=np.int64)  # steps; exchanges started, answered
-        self.losses = torch.full((workers,), torch.nan, device=self.device)
         self.weights = torch.ones(objective.n)
         """The weight of each worker in a mean over all."""
         self.means = np.zeros(1, dtype=np.int64)  # the number of means over all so far
@@ -98,7 +133,6 @@ class Engine:
             self._tile = objective.tile or max(
                 1, TILE_BYTES // (slots * size * state.element_size())
             )
-        self._to_check: list[Tensor] = []  # a number for each gradient, finite if the gradient is
         self._outer_done = 0.0  # all outer steps before this time are done
         self.rows = _transform_state_vectors(
             state.transpose(0, 1).to(self.device), self._drift.basis
@@ -143,7 +177,7 @@ class Engine:
         """The span of simulated time whose events are drawn and batched together."""
         least, most = WINDOW
         visits = min(max(VISITS_PER_WORKER * self.workers, least), most)
-        if self.objective.size >= LONG:
+        if self.steps.objective.size >= LONG:
             visits = VISITS_PER_WORKER_LONG * self.workers
         return max(visits / (self.workers * max(self.source.rate, 1e-9)), 1e-6)
 
@@ -271,8 +305,8 @@ class Engine:
         rows = [g + 2 * e for g, e in sizes]
         drawn: Sequence[Tensor] = [workers] * len(sizes)  # not used without gradients
         if is_gradient.any():
-            local = torch.from_numpy(worker[is_gradient] % self.objective.n).to(self.device)
-            drawn = torch.split(self.objective.draw(local), [g for g, _ in sizes])
+            local = torch.from_numpy(worker[is_gradient] % self.steps.objective.n).to(self.device)
+            drawn = torch.split(self.steps.objective.draw(local), [g for g, _ in sizes])
         drifts: Iterable[tuple[Tensor, ...]] = repeat(())
         if not self._drift.still:
             coefficients = self._drift_coefficients(planned.elapsed[span])
@@ -311,7 +345,7 @@ class Engine:
         if drifts:
             rows = self._drift.apply(rows, drifts)
         if g:
-            self._take_gradients(rows[:g], workers[:g], drawn)
+            self.steps.take(rows[:g], workers[:g], drawn, self._jumps)
         if e:
             self._jumps.exchange(rows[g:].view(2, e, *rows.shape[1:]))
         self.rows.index_copy_(0, workers, rows)
@@ -322,29 +356,9 @@ class Engine:
             self._buffer = self.rows.new_empty(count, *self.rows.shape[1:])
         return self._buffer[:count]
 
-    def _take_gradients(self, rows: Tensor, workers: Tensor, drawn: Tensor) -> None:
-        """Apply a gradient and a step of the optimizer to each of `rows`."""
-        jumps = self._jumps
-        points = jumps.probe(rows)
-        local = workers if self.objective.n == self.workers else workers % self.objective.n
-        gradients, losses = self.objective.gradients(points, local, drawn)
-        if losses is None:
-            self._to_check.append(gradients.sum(-1))
-        else:
-            self._to_check.append(losses)
-            self.losses.index_copy_(0, workers, losses.to(self.losses.dtype))
-        if jumps.residual is not None:
-            gradients += jumps.residual(rows)
-        if jumps.plain:
-            self.optimizer.step(points, gradients, workers)
-        else:
-            moved = self.optimizer.displacement(gradients, workers, points)
-            rows.addcmul_(moved[:, None], jumps.kick)
-
     def _check_finite(self, planned: EventBatches) -> None:
         """Raise RuntimeFault if a value is not finite, with the first such worker and its time."""
-        finite = torch.isfinite(torch.cat(self._to_check)) if self._to_check else torch.ones(0)
-        self._to_check.clear()
+        finite = self.steps.were_finite()
         if not bool(finite.all()):
             wrong = np.flatnonzero(planned.side == 0)[~finite.cpu().numpy()]
             first = wrong[np.argmin(planned.time[wrong])]

@@ -139,7 +139,7 @@ class IdealRun(StackedRun):
 
     def loss(self) -> float | None:
         """Return the mean of the workers' latest losses, or None before the first."""
-        losses = self.engine.losses[~self.engine.losses.isnan()]
+        losses = self.engine.steps.losses[~self.engine.steps.losses.isnan()]
         return float(losses.mean()) if len(losses) else None
 
     def worker_result(self, me: int) -> WorkerResult:
@@ -160,7 +160,7 @@ class IdealRun(StackedRun):
             "bytes_sent": bytes_sent,
             "bytes_received": bytes_sent,
         }
-        return {"steps": steps, "loss": float(self.engine.losses[me]), "stats": stats}
+        return {"steps": steps, "loss": float(self.engine.steps.losses[me]), "stats": stats}
 
     def points_to_merge(self) -> Tensor:
         """Return the parameters to merge; with `merge.of = "rest"`, after momentum has run out."""
@@ -233,11 +233,11 @@ class IdealRun(StackedRun):
         arrays |= {f"left.{name}": column for name, column in engine.left._asdict().items()}
         return {
             **{name: torch.from_numpy(array) for name, array in arrays.items()},
-            **{f"optimizer.{name}": each for name, each in engine.optimizer.state.items()},
+            **{f"optimizer.{name}": each for name, each in engine.steps.optimizer.state.items()},
             **{f"objective.{name}": each for name, each in self.objective.state().items()},
             "basis": torch.from_numpy(engine.basis),
             "rows": engine.rows,
-            "losses": engine.losses,
+            "losses": engine.steps.losses,
             "generator": torch.get_rng_state(),
         }
 
