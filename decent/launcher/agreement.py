@@ -200,7 +200,6 @@ def must_match_on_all_machines(key: str, value: Any) -> bool:
 
 
 def _format_setting(key: str, value: Any) -> str:
-    """Return `key = value`, with all characters printable."""
     if value is None:
         return f"no {_printable(key)}"
     return f"{_printable(key)} = {json.dumps(value)}"

@@ -68,7 +68,6 @@ def _make_baseline_folder(run: Path) -> Path:
 
 
 def _local_workers(outcome: Outcome) -> list[int]:
-    """Return the workers that this machine has run."""
     here = [me for each in outcome.get("machines", []) if each["here"] for me in each["workers"]]
     return here or [result["id"] for result in outcome["results"]]
 

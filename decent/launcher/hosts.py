@@ -271,7 +271,6 @@ def reserve_run_folder(out: Path, worker: int, launch: str) -> Iterator[Path]:
 
 
 def _numbered_folders(folder: Path) -> Iterator[Path]:
-    """Yield `folder`, `folder-2`, `folder-3` and so on."""
     yield folder
     for number in count(2):
         yield folder.with_name(f"{folder.name}-{number}")

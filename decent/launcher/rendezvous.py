@@ -158,7 +158,6 @@ class Rendezvous:
         return self.mirror.servers.exchange(self._first)
 
     def _register_workers(self, patience_s: float) -> None:
-        """Register the workers of this machine."""
         if 0 in self._workers:  # other commands on its machine ask first, so they leave it to this
             self._serve_address()
         start_s = time.perf_counter()

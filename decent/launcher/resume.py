@@ -165,11 +165,9 @@ class RunRecord(Strict, frozen=True):
         return msgspec.structs.replace(config, runtime=runtime)
 
     def checkpoints(self, out: Path, worker: int) -> Checkpoints:
-        """Return the checkpoints of a worker."""
         return Checkpoints(out, worker, self.group_size)
 
     def write(self, out: Path) -> None:
-        """Write `run.json`."""
         fields = msgspec.structs.asdict(self)
         stored = {key: value for key, value in fields.items() if key not in NOT_STORED}
         path = RunFolder(out).identity
@@ -200,9 +198,7 @@ class RunRecord(Strict, frozen=True):
             own = files.worker(worker)
             own.path.mkdir(parents=True, exist_ok=True)
             outdated = [own.endpoint, own.result, own.ready]
-            if self.rejoins_without_checkpoint(
-                worker
-            ):  # it does not continue at its own checkpoint
+            if self.rejoins_without_checkpoint(worker):  # then its journals do not continue
                 outdated += [own.ledger, own.trace, own.older_trace]
             for path in outdated:
                 digests.remove_with_digest(path)
@@ -498,7 +494,6 @@ def _with_missing_fields(run: RunRecord, out: Path, config: Config) -> RunRecord
 
 
 def topology_digest(topology: Topology) -> str:
-    """Return a digest of the topology's edges and their rates."""
     text = repr((topology.n, [*topology.edges], [float(rate) for rate in topology.rates]))
     return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
 

@@ -510,7 +510,6 @@ def accepts_connections(place: Place) -> bool:
 
 
 def parse_valid_addresses(addresses: Sequence[str]) -> list[Place]:
-    """Return host and port of those `addresses` that are a valid HOST:PORT."""
     parts = (address.rpartition(":") for address in addresses)
     return [
         (host, int(port)) for host, _, port in parts if port.isdecimal() and 0 < int(port) < 1 << 16

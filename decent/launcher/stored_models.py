@@ -72,7 +72,7 @@ def back_up_models(
     for worker, spans in stored.spans.items():
         checkpoints = Checkpoints(out, worker, group_size)
         found = (
-            checkpoints.find(CheckpointSpan(*spans[-1]), part) for part in checkpoints.file_kinds
+            checkpoints.find(CheckpointSpan(*spans[-1]), kind) for kind in checkpoints.file_kinds
         )
         models += filter(None, found)
     if not any(path.is_file() for path in models):

@@ -17,7 +17,6 @@ MERGED = "merged"
 
 
 def compares_models(task: object) -> bool:
-    """Return whether `task` can compare models on held-out data."""
     return hasattr(task, "held_out_loss")
 
 

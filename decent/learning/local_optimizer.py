@@ -13,7 +13,6 @@ reads the constants from an optimizer of torch, so a task describes its optimize
 import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field, fields
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -165,9 +164,7 @@ def make_local_optimizer(
         inner = make_local_optimizer(optimizer, workers, like)
         return ScheduledOptimizer(inner, recipe, workers, like)
     _check_supported(optimizer)
-    options: dict[str, Any] = dict(optimizer.param_groups[0])
-    if type(optimizer) is torch.optim.AdamW:
-        options["decoupled_weight_decay"] = True
+    options = optimizer.param_groups[0]
     kind = SUPPORTED[type(optimizer)]
     accepted = {option.name for option in fields(kind) if option.init}
     found = kind(**{name: options[name] for name in accepted & options.keys()})

@@ -178,8 +178,8 @@ class BatchedTask(Objective):
         gradients, (losses, buffers) = self.gradient(self._parameter_views(points), buffers, batch)
         for name, each in buffers.items():
             self._buffers[name].index_copy_(0, workers, each)
-        parts = [gradients[PREFIX + name] for name in self._layout.names]
-        return torch.cat([part.reshape(len(points), -1) for part in parts], dim=1), losses
+        ordered = [gradients[PREFIX + name] for name in self._layout.names]
+        return torch.cat([each.reshape(len(points), -1) for each in ordered], dim=1), losses
 
     def skip(self, counts: Tensor) -> None:
         for each, count in zip(self._batches, counts.tolist(), strict=True):
@@ -210,8 +210,8 @@ class BatchedTask(Objective):
     def _parameter_views(self, rows: Tensor) -> Tensors:
         """Return the parameters in all `rows` [k, d] as views [k, *shape]."""
         layout = self._layout
-        parts = zip(layout.names, torch.split(rows, layout.sizes, 1), layout.shapes, strict=True)
-        return {PREFIX + name: part.view(len(rows), *shape) for name, part, shape in parts}
+        found = zip(layout.names, torch.split(rows, layout.sizes, 1), layout.shapes, strict=True)
+        return {PREFIX + name: flat.view(len(rows), *shape) for name, flat, shape in found}
 
 
 class BatchedGradient:
@@ -267,7 +267,6 @@ class BatchedGradient:
     def _gradient_of_one_worker(
         self, parameters: Tensors, buffers: Tensors, batch: list[Tensor]
     ) -> tuple[Tensor, tuple[Tensor, Tensors]]:
-        """Compute the gradient, the loss and the new buffers of one worker."""
         with sdpa_kernel(SDPBackend.MATH):  # vmap does not support the other kernels
             loss = functional_call(self._loss, {**parameters, **buffers}, (batch,))
         return loss, (loss.detach(), buffers)

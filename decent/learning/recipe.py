@@ -128,7 +128,6 @@ class BFloat16Module(nn.Module):
 
 
 def _upcast_bfloat16(tensor: Tensor) -> Tensor:
-    """Return a bfloat16 tensor in float32, and any other as it is."""
     return tensor.float() if tensor.dtype == torch.bfloat16 else tensor
 
 

@@ -81,7 +81,6 @@ class ResultWriter:
 
     @property
     def _own_model_path(self) -> Path:
-        """The file of this worker's own model."""
         assert self._folder is not None
         return RunFolder(self._folder).worker(self._me).model
 
@@ -131,7 +130,6 @@ class ResultWriter:
             self.save_own_model(model, steps)
 
     def save_own_model(self, model: nn.Module, steps: int) -> None:
-        """Save this worker's own model in its folder."""
         if self._folder is None:
             return
         path = self._own_model_path

@@ -223,9 +223,7 @@ def endless_batches(
     if isinstance(data, TensorDataset):  # in memory: faster without a loader
         columns = data.tensors
         return ([each[chosen] for each in columns] for chosen in map(torch.from_numpy, drawn))
-    seeds = torch.Generator().manual_seed(
-        0
-    )  # otherwise the loader changes torch's global generator
+    seeds = torch.Generator().manual_seed(0)  # or the loader would change the global generator
     return iter(DataLoader(data, batch_sampler=map(list, drawn), generator=seeds))
 
 

@@ -14,7 +14,7 @@ END_FACTOR = 10
 
 
 class StepTimer:
-    """Lets the steps after `step` end at fixed times, so that a delayed worker catches up."""
+    """Lets the steps after `step` end at fixed times, so that a delay is made up for."""
 
     def __init__(self, task: Task, step: int, planned: int) -> None:
         self._slower_after = (1 - END_SHARE) * planned

@@ -67,19 +67,15 @@ class Task(Protocol):
 
     def model(self) -> nn.Module:
         """Return a new model, initialised from torch's global generator, which the caller seeds."""
-        ...
 
     def data(self, worker: int, workers: int) -> Dataset[Any]:
         """Return the map-style data set of one worker, 0 ≤ `worker` < `workers`."""
-        ...
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         """Return the loss on one batch, a scalar, which training minimises."""
-        ...
 
     def evaluate(self, model: nn.Module) -> dict[str, float]:
         """Return metrics on the global test set, in evaluation mode. Must not change the model."""
-        ...
 
 
 @dataclass(eq=False)

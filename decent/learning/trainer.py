@@ -356,5 +356,4 @@ def keeping_random_states() -> Iterator[None]:
 
 @torch.no_grad()
 def _copy_tensors(values: Sequence[Tensor], to: Sequence[Tensor]) -> None:
-    """Copy `values` into other tensors."""
     torch._foreach_copy_(list(to), list(values))

@@ -148,13 +148,13 @@ def flatten_tensors(tensors: Tensors) -> Vector:
 
     A variance is represented by E[x²] = σ² + μ², whose mean is that of the pooled data.
     """
-    parts = [np.empty(0)]
+    flats = [np.empty(0)]
     for name, tensor in tensors.items():
         values = _flat_float64(tensor)
         if mean := running_mean_of(name, tensors):
             values = values + _flat_float64(tensors[mean]) ** 2
-        parts.append(values)
-    return np.concatenate(parts)
+        flats.append(values)
+    return np.concatenate(flats)
 
 
 def restore_tensors(tensors: Tensors, vector: NDArray[np.floating]) -> None:
@@ -168,13 +168,13 @@ def restore_tensors(tensors: Tensors, vector: NDArray[np.floating]) -> None:
         )
     if not tensors:
         return
-    parts = dict(zip(tensors, np.split(vector, np.cumsum(sizes)[:-1]), strict=True))
+    flats = dict(zip(tensors, np.split(vector, np.cumsum(sizes)[:-1]), strict=True))
     with torch.no_grad():
         for name, tensor in tensors.items():
-            values = parts[name]
+            values = flats[name]
             if mean := running_mean_of(name, tensors):
                 with np.errstate(invalid="ignore"):  # infinities stay infinite
-                    values = np.maximum(values - parts[mean] ** 2, 0)
+                    values = np.maximum(values - flats[mean] ** 2, 0)
             view = torch.view_as_real(tensor) if tensor.is_complex() else tensor
             view.copy_(torch.tensor(values, dtype=view.dtype, device="cpu").view(view.shape))
 
@@ -344,7 +344,6 @@ def _equal_across_workers(
 
 
 def _describe_shapes(model: nn.Module, tensors: Tensors) -> dict[str, str]:
-    """Describe each tensor's dtype and shape, by its name without wrapper prefixes."""
     return {
         without_wrapper_prefix(model, name): f"{str(each.dtype)[6:]} of shape {[*each.shape]}"
         for name, each in tensors.items()

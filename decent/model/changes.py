@@ -69,9 +69,9 @@ class Snapshot:
     def renew(self) -> None:
         """Compare with the present values from now on."""
         self._marks = self._read_marks()
-        parts = self._read_parts()
-        self._sizes = [each.numel() for each in parts]
-        self._values = _join(parts)
+        readings = self._read_numbers()
+        self._sizes = [each.numel() for each in readings]
+        self._values = _join(readings)
 
     def has_counted_writes(self) -> bool:
         """Return whether torch has counted a write, or a tensor has other memory."""
@@ -79,35 +79,35 @@ class Snapshot:
 
     def differs(self) -> Tensor:
         """Return whether any number has changed, as a tensor on the device."""
-        return torch.ne(_join(self._read_parts()), self._values).any()
+        return torch.ne(_join(self._read_numbers()), self._values).any()
 
     def has_changed(self) -> bool:
         """Return whether any number, dtype or device has changed."""
         kinds = [(each.dtype, each.device) for each in self._tensors]
-        return kinds != self._kinds or not torch.equal(_join(self._read_parts()), self._values)
+        return kinds != self._kinds or not torch.equal(_join(self._read_numbers()), self._values)
 
     def written(self) -> set[int]:
         """Return the positions of the tensors with a counted write, or with other numbers."""
         marks = self._read_marks()
-        parts = self._read_parts()
-        if marks == self._marks and torch.equal(_join(parts), self._values):
+        readings = self._read_numbers()
+        if marks == self._marks and torch.equal(_join(readings), self._values):
             return set()
         return {
             number
             for number, before in enumerate(torch.split(self._values, self._sizes))
-            if marks[number] != self._marks[number] or bool((parts[number] != before).any())
+            if marks[number] != self._marks[number] or bool((readings[number] != before).any())
         }
 
     def has_shrunk(self) -> bool:
         """Return whether the numbers have lost more than half of their norm."""
-        return bool(_join(self._read_parts()).float().norm() < self._values.float().norm() / 2)
+        return bool(_join(self._read_numbers()).float().norm() < self._values.float().norm() / 2)
 
     def is_clamped(self) -> bool:
         """Return whether each number that has changed is 0 now, or an extreme of its tensor."""
-        parts = zip(self._tensors, torch.split(self._values, self._sizes), strict=True)
+        pairs = zip(self._tensors, torch.split(self._values, self._sizes), strict=True)
         return [(each.dtype, each.device) for each in self._tensors] == self._kinds and all(
             bool((now == 0) | (now == each.min()) | (now == each.max()))
-            for each, before in parts
+            for each, before in pairs
             for now in torch.unique(sample(each)[sample(each) != before.to(each.device)])
         )
 
@@ -145,7 +145,7 @@ class Snapshot:
     def _read_marks(self) -> list[tuple[int, int]]:
         return [(each._version, _address(each)) for each in self._tensors]
 
-    def _read_parts(self) -> list[Tensor]:
+    def _read_numbers(self) -> list[Tensor]:
         tensors = self._tensors
         if self._read is not view_on_cpu:
             return [*map(self._read, tensors)]
@@ -160,11 +160,11 @@ def _relative(squared_change: float, squared_norm: float) -> float:
     return math.sqrt(squared_change / (squared_norm or squared_change or 1.0))
 
 
-def _join(parts: Sequence[Tensor]) -> Tensor:
-    if not parts:
+def _join(readings: Sequence[Tensor]) -> Tensor:
+    if not readings:
         return torch.empty(0, device="cpu")
-    device = parts[0].device
-    return torch.cat([each.to(device) for each in parts])
+    device = readings[0].device
+    return torch.cat([each.to(device) for each in readings])
 
 
 def _stride(tensor: Tensor) -> int:

@@ -106,17 +106,17 @@ class KeptWeights:
             unmatched: dict[Place, Iterator[Tensor]] = {}
             for place, key, tensor in _tensors_in(optimizer, (number,), None, MAX_DEPTH):
                 owners = unmatched.setdefault(place, iter(parameters)) if key is None else [key]
-                parts: Sequence[Tensor] = [tensor]
+                tensors: Sequence[Tensor] = [tensor]
                 if tensor.shape == (sum(sizes),) and len(sizes) > 1:
                     if place in found:
                         raise curvature_error(optimizer)
                     owners = iter(parameters)
-                    parts = torch.split(tensor, sizes)
-                for part in parts:
-                    owner = next((each for each in owners if each.numel() == part.numel()), None)
-                    fits = owner is not None and (part.shape == owner.shape or part.is_contiguous())
-                    if owner is not None and fits and part.data_ptr() not in addresses:
-                        found[place].append((owner, part.view(owner.shape)))
+                    tensors = torch.split(tensor, sizes)
+                for copy in tensors:
+                    owner = next((each for each in owners if each.numel() == copy.numel()), None)
+                    fits = owner is not None and (copy.shape == owner.shape or copy.is_contiguous())
+                    if owner is not None and fits and copy.data_ptr() not in addresses:
+                        found[place].append((owner, copy.view(owner.shape)))
         return found
 
 

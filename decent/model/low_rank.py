@@ -42,7 +42,6 @@ class LowRankUpdate(NamedTuple):
         return len(self.a)
 
     def double(self) -> LowRankUpdate:
-        """Return this low-rank update in float64, on the CPU."""
         return LowRankUpdate(self.b.cpu().double(), self.a.cpu().double())
 
 

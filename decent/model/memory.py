@@ -16,12 +16,12 @@ def local_shard(tensor: Tensor) -> Tensor:
     """Return the shard that this process holds of a DTensor (as torch's `fully_shard` makes them),
     in the same memory; return any other tensor unchanged."""
     distributed: Any = tensor.detach() if hasattr(tensor, "to_local") else None
-    part: Tensor = tensor if distributed is None else distributed.to_local()
-    return part
+    shard: Tensor = tensor if distributed is None else distributed.to_local()
+    return shard
 
 
 def is_sharded(tensor: Tensor) -> bool:
-    """Return whether this process holds only a part of `tensor`."""
+    """Return whether this process holds only a shard of `tensor`."""
     return local_shard(tensor) is not tensor
 
 

@@ -231,7 +231,6 @@ def load_into(model: nn.Module, path: Path) -> None:
 
 
 def load_metadata(path: Path) -> dict[str, str]:
-    """Return the metadata of a safetensors file."""
     with open_model(path) as file:
         return dict(file.metadata() or {})
 

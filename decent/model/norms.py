@@ -42,7 +42,6 @@ from decent.model.modules import evaluation_mode
 
 
 def layers_with_statistics(model: nn.Module) -> list[_NormBase]:
-    """Return the norm layers of `model` that keep running statistics."""
     norms = (module for module in model.modules() if isinstance(module, _NormBase))
     return [norm for norm in norms if norm.running_mean is not None]
 

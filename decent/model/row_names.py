@@ -62,9 +62,9 @@ def is_data_set(value: Any) -> bool:
     return is_from(value, "torch", "Dataset") or is_from(value, "datasets", "DatasetInfoMixin")
 
 
-def is_from(value: Any, library: str, name: str) -> bool:
-    """Return whether `value` is an instance of a class of `library`, without importing that."""
+def is_from(value: Any, library: str, *names: str) -> bool:
+    """Return whether `value` has one of these classes of `library`, without importing that."""
     return any(
-        str(each.__module__).partition(".")[0] == library and each.__name__ == name
+        str(each.__module__).partition(".")[0] == library and each.__name__ in names
         for each in type(value).__mro__
     )

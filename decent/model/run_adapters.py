@@ -77,11 +77,11 @@ def merge_adapters(
 
 def _read_low_rank(layout: Layout, vector: Vector) -> dict[str, LowRankUpdate]:
     """Return the low-rank changes in a vector of parameters, by the name of their factor A."""
-    parts = dict(zip(layout.names, layout.parts(vector), strict=True))
+    flats = dict(zip(layout.names, layout.parts(vector), strict=True))
     shapes = dict(zip(layout.names, layout.shapes, strict=True))
 
     def factor_as_matrix(name: str) -> Tensor:  # the factors of convolutions have more dimensions
-        return torch.from_numpy(parts[name].astype(np.float64)).view(shapes[name][0], -1)
+        return torch.from_numpy(flats[name].astype(np.float64)).view(shapes[name][0], -1)
 
     return {
         a: LowRankUpdate(factor_as_matrix(b), factor_as_matrix(a))
@@ -90,11 +90,10 @@ def _read_low_rank(layout: Layout, vector: Vector) -> dict[str, LowRankUpdate]:
 
 
 def _write_low_rank(layout: Layout, vector: Vector, changes: dict[str, LowRankUpdate]) -> None:
-    """Write low-rank changes into a vector of parameters."""
-    parts = dict(zip(layout.names, layout.parts(vector), strict=True))
+    flats = dict(zip(layout.names, layout.parts(vector), strict=True))
     for a, b in _factor_names(layout).items():
-        parts[b][:] = changes[a].b.reshape(-1).numpy()
-        parts[a][:] = changes[a].a.reshape(-1).numpy()
+        flats[b][:] = changes[a].b.reshape(-1).numpy()
+        flats[a][:] = changes[a].a.reshape(-1).numpy()
 
 
 class _AdapterAverager:
@@ -146,12 +145,9 @@ class _AdapterAverager:
             for name, change in self._merged.items()
         }
         # another processor may round differently, but all workers have to end with equal factors
-        b = self._average_over_workers(
-            [{name: change.b for name, change in own.items()} for _ in self._own]
-        )
-        a = self._average_over_workers(
-            [{name: change.a for name, change in own.items()} for _ in self._own]
-        )
+        count = len(self._own)
+        b = self._average_over_workers([{name: each.b for name, each in own.items()}] * count)
+        a = self._average_over_workers([{name: each.a for name, each in own.items()}] * count)
         return {name: LowRankUpdate(b[name], a[name]) for name in own}
 
     def _multiply_layers(self, right: dict[str, Tensor]) -> dict[str, Tensor]:
@@ -172,19 +168,18 @@ class _AdapterAverager:
             ]
         )
 
-    def _average_over_workers(self, parts: Sequence[dict[str, Tensor]]) -> dict[str, Tensor]:
+    def _average_over_workers(self, own: Sequence[dict[str, Tensor]]) -> dict[str, Tensor]:
         """Return the mean of these matrices over all workers."""
         vectors = [
-            torch.cat([matrix.reshape(-1) for matrix in each.values()]).numpy() for each in parts
+            torch.cat([matrix.reshape(-1) for matrix in each.values()]).numpy() for each in own
         ]
         flat = torch.from_numpy(self._mean(vectors).astype(np.float64))
-        split = torch.split(flat, [matrix.numel() for matrix in parts[0].values()])
-        matrices = zip(parts[0].items(), split, strict=True)
+        split = torch.split(flat, [matrix.numel() for matrix in own[0].values()])
+        matrices = zip(own[0].items(), split, strict=True)
         return {name: values.view(matrix.shape) for (name, matrix), values in matrices}
 
 
 def _orthonormal_basis(matrix: Tensor) -> Tensor:
-    """Return an orthonormal basis of the columns."""
     basis: Tensor = torch.linalg.qr(matrix)[0]
     return basis
 

@@ -87,8 +87,8 @@ class Layout:
 
     def views(self, flat: Tensor) -> Iterator[Tensor]:
         """Yield each parameter's view of `flat` [numel], in order and with its own shape."""
-        for part, shape in zip(torch.split(flat, self.sizes), self.shapes, strict=True):
-            yield part.view(shape)
+        for values, shape in zip(torch.split(flat, self.sizes), self.shapes, strict=True):
+            yield values.view(shape)
 
     def parts(self, vector: Vector) -> Iterator[Vector]:
         """Yield each parameter's view [..., size] of `vector` [..., numel], in order."""
@@ -143,10 +143,10 @@ def load_vector(model: nn.Module, vector: Vector) -> None:
 def to_vector(model: nn.Module) -> Vector:
     """Return a copy of the learnable parameters of `model` as one vector."""
     layout = Layout.of(model)
-    parts = [
+    flats = [
         parameter.detach().cpu().reshape(-1) for parameter in learnable_parameters(model).values()
     ]
-    copy: Vector = torch.cat(parts).to(getattr(torch, layout.dtype)).numpy()
+    copy: Vector = torch.cat(flats).to(getattr(torch, layout.dtype)).numpy()
     return copy
 
 

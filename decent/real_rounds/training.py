@@ -190,10 +190,10 @@ class TrainerObjective(Objective):
                 loss.backward()  # type: ignore[no-untyped-call]
                 total += loss.item()
         trainer.steps += 1
-        parts = [
+        gradients = [
             torch.zeros_like(each) if each.grad is None else each.grad for each in self._parameters
         ]
-        gradient = torch.cat([part.reshape(-1).to(points) for part in parts])
+        gradient = torch.cat([each.reshape(-1).to(points) for each in gradients])
         return gradient[None], points.new_tensor([total])
 
 

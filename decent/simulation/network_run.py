@@ -338,19 +338,16 @@ class NetworkRun(SimulatedRun):
         return parameters
 
     def loss(self) -> float | None:
-        """Return the mean of the live workers' latest losses, or None before the first."""
         losses = [self.losses[me] for me in self.alive if not math.isnan(self.losses[me])]
         return fmean(losses) if losses else None
 
     def measures(self, points: Tensor) -> dict[str, float]:
-        """Return the measures of the task's own objective, if it has one."""
         if not hasattr(self.task, "objective"):
             return {}
         measures: dict[str, float] = self.task.objective(self.n).measures(points)
         return measures
 
     def model_at(self, point: Tensor, worker: int) -> AbstractContextManager[nn.Module]:
-        """Provide the model of `worker` with these parameters, and restore it afterwards."""
         return self.trainers[worker].model_at(point.numpy())
 
     def status(self) -> list[WorkerStatus]:
@@ -382,7 +379,6 @@ class NetworkRun(SimulatedRun):
         }
 
     def results(self) -> list[WorkerResult]:
-        """Return the results of all workers, measured on their own models before the merge."""
         return [
             self._write_result(me, self.writers[me]) | {"name": name}
             for me, name in sorted(self._present().items())

@@ -28,7 +28,6 @@ ON_TOPOLOGY = ("gossip", "msda", "adom", "continuized", "relay", "choco")
 
 
 def is_round_based(config: Config) -> bool:
-    """Return whether `config` describes the simulation of a round-based method."""
     return config.method.name not in ("network", "ideal")
 
 

@@ -88,7 +88,6 @@ def _without_averaging(config: Config) -> Config:
 
 
 def _simulation_class(config: Config) -> Callable[..., SimulatedRun]:
-    """Return the class that simulates `config.method`."""
     name = config.method.name
     if is_import_path(name):
         return RoundsRun

@@ -66,7 +66,6 @@ class RunCosts(NamedTuple):
 
     @property
     def events(self) -> float:
-        """The number of gradients and exchanges."""
         return self.gradients + self.exchanges
 
 

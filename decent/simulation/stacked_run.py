@@ -63,13 +63,11 @@ class StackedRun(SimulatedRun):
         return self.points()
 
     def run(self, watch: Watch) -> None:
-        """Simulate from the present state to the end, and write the curve."""
         self._started_s = time.perf_counter()
         self._events_before = self.costs().events
         super().run(watch)
 
     def measures(self, points: Tensor) -> dict[str, float]:
-        """Return the objective's measures of one replica's parameters."""
         return self.objective.measures(points)
 
     def status(self) -> WorkerStatus:
@@ -92,7 +90,6 @@ class StackedRun(SimulatedRun):
         }
 
     def details(self) -> Outcome:
-        """Return the simulation's event counts, speed and training curve, for the run's outcome."""
         costs = self.costs()
         ideal: IdealSummary = {
             "time": costs.time,

@@ -134,9 +134,8 @@ def _unused_by_engine(config: Config, topology: Topology, is_real: bool) -> Iter
         yield "simulation.*"
         yield from _unused_by_processes(config)
     elif config.script.is_set:  # real processes behind modelled links
-        yield from {f"simulation.{key}" for key in config.simulation.__struct_fields__} - {
-            *LINK_KEYS
-        }
+        keys = {f"simulation.{key}" for key in config.simulation.__struct_fields__}
+        yield from keys - {*LINK_KEYS}
         yield "runtime.shared_memory"
         yield from _unused_by_processes(config)
         yield from _unused_by_links(config, topology)

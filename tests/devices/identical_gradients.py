@@ -44,13 +44,13 @@ with decent.Gossip(model, optimizer, steps=steps) as gossip:
     for _ in range(steps):
         end_s = max(end_s + step_s, time.perf_counter() + step_s / 2)
         time.sleep(end_s - time.perf_counter())
-        arrivals |= set(enumerate(session._shared.copied.tolist()))
+        arrivals |= set(enumerate(session.shared.copied.tolist()))
         optimizer.step()
         gossip.step()
         factors.append(session.lr_factor)
     waited_s = torch.strict.current_stream().waited_s if device == "strict" else 0.0
 found = {
-    "interval": steps * len(session._shared.copied) / len(arrivals),
+    "interval": steps * len(session.shared.copied) / len(arrivals),
     "waited_ms": 1e3 * waited_s / steps,
     "factor": statistics.mean(factors[steps // 2 :]),
     "peak": max(factors),

@@ -111,7 +111,7 @@ def train(model: nn.Module, optimizer: Any, gossip: Any = None, change: float = 
         for each in model.parameters():
             each.grad = torch.randn(each.shape, generator=generator).to(each.dtype)
         if gossip is not None:
-            shared = gossip._session._shared
+            shared = gossip._session.shared
             shared.earlier.before_change(0, MIXED)
             shared.state[0] += change
         optimizer.step()

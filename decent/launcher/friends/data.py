@@ -161,7 +161,6 @@ class OutgoingFiles:
 
 
 def digest_of_listing(listing: bytes) -> str:
-    """Return the digest of an encoded list of files."""
     return hashlib.sha256(listing).hexdigest()
 
 

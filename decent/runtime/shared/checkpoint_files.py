@@ -30,8 +30,8 @@ from decent.worker import CheckpointSpan, Tree, consistent_cut
 from decent.worker import checkpoint as trees
 
 TREE = "tree"
-Part = Literal["gossip", "training"]
-SUFFIX: dict[Part, str] = {"gossip": "gossip.npz", "training": "training.pt"}
+FileKind = Literal["gossip", "training"]
+SUFFIX: dict[FileKind, str] = {"gossip": "gossip.npz", "training": "training.pt"}
 MIN_KEPT = 2
 """so many of a worker's newest checkpoints are always kept"""
 MAX_KEPT = 6
@@ -57,34 +57,32 @@ class Checkpoints:
 
     @property
     def worker_folder(self) -> Path:
-        """The folder with this worker's checkpoint files."""
         return RunFolder(self.run).worker(self.me).checkpoints
 
     @property
     def listing_path(self) -> Path:
-        """The path of the file that lists this worker's checkpoints for other machines."""
         return RunFolder(self.run).worker(self.me).checkpoint_list
 
     @property
-    def file_kinds(self) -> list[Part]:
+    def file_kinds(self) -> list[FileKind]:
         """The kinds of files that make up a checkpoint: "training", and "gossip" with peers."""
         if self.workers > 1:
             return ["gossip", "training"]
         return ["training"]
 
-    def path(self, span: CheckpointSpan, part: Part) -> Path:
+    def path(self, span: CheckpointSpan, kind: FileKind) -> Path:
         """Return the path of the training or the gossip file of the checkpoint `span`."""
-        return self.worker_folder / f"{span.since:08d}-{span.cut:08d}.{SUFFIX[part]}"
+        return self.worker_folder / f"{span.since:08d}-{span.cut:08d}.{SUFFIX[kind]}"
 
-    def find(self, span: CheckpointSpan, part: Part) -> Path | None:
+    def find(self, span: CheckpointSpan, kind: FileKind) -> Path | None:
         """Return the path of one file of checkpoint `span`; None if missing or incomplete.
 
         Files in older formats are found too.
         """
-        path = self.path(span, part)
+        path = self.path(span, kind)
         if path.exists() and digests.digest_path(path).exists():
             return path
-        if part == "gossip":
+        if kind == "gossip":
             path = gossip.in_format_1(path)
             return path if path.exists() else None
         return path if training.is_format_1(path) else None
@@ -106,12 +104,12 @@ class Checkpoints:
         return sorted(
             span
             for span in found
-            if span and all(self.find(span, part) for part in self.file_kinds)
+            if span and all(self.find(span, kind) for kind in self.file_kinds)
         )
 
     def size(self, span: CheckpointSpan) -> int:
         """Return the bytes in the files of a checkpoint."""
-        paths = [self.path(span, part) for part in self.file_kinds]
+        paths = [self.path(span, kind) for kind in self.file_kinds]
         return sum(path.stat().st_size for path in paths if path.exists())
 
     def publish_listing(self, spans: list[CheckpointSpan]) -> None:
@@ -126,9 +124,9 @@ class Checkpoints:
         if not self.worker_folder.is_dir():
             return ""
         try:
-            for part in self.file_kinds:
-                path = self.find(span, part)
-                if path is not None and not digests.check_digest(path) and part == "training":
+            for kind in self.file_kinds:
+                path = self.find(span, kind)
+                if path is not None and not digests.check_digest(path) and kind == "training":
                     training.check(path)
             if self.workers == 1:
                 return ""
@@ -162,7 +160,7 @@ class Checkpoints:
     def prune(self) -> None:
         """Remove checkpoints that are older than the newest one which all workers have.
 
-        Only one process of a worker calls this, because the other one may still be writing its part
+        Only one process of a worker calls this, because the other one may still be writing its file
         of the newest checkpoint.
         """
         own = self.spans()
@@ -177,18 +175,16 @@ class Checkpoints:
         self.publish_listing(self.spans())
 
     def keep_only_newest(self) -> None:
-        """Remove all other checkpoints."""
         self._remove(self.spans()[:-1])
 
     def _remove(self, spans: Iterable[CheckpointSpan]) -> None:
         for span in spans:
-            for part in SUFFIX:
-                digests.remove_with_digest(self.path(span, part))
+            for kind in SUFFIX:
+                digests.remove_with_digest(self.path(span, kind))
             gossip.in_format_1(self.path(span, "gossip")).unlink(missing_ok=True)
 
 
 def _checkpoint_of_file(name: str) -> CheckpointSpan | None:
-    """Return the checkpoint that a file name belongs to, or None."""
     found = re.match(r"(\d+)-(\d+)\.", name)
     return CheckpointSpan(int(found[1]), int(found[2])) if found else None
 
@@ -225,7 +221,7 @@ def resume_points(
             available[me].remove(found[me])
 
 
-# the communicator's part
+# the communicator's file
 
 
 def write(path: Path, tree: Tree) -> None:

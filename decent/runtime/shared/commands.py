@@ -66,11 +66,11 @@ class ReportProgress(_Command, tag="progress"):
 
 
 class AskForPeers(_Command, tag="peers"):
-    """Answered by `Peers`."""
+    """Answered by `PeerList`."""
 
 
 class ExchangeParcels(_Command, tag="exchange"):
-    """See `worker.parcels`. Answered by `Parcels`."""
+    """See `worker.parcels`. Answered by `ReceivedParcels`."""
 
     outgoing: dict[int, bytes]
     senders: list[int]
@@ -86,18 +86,18 @@ class SendMemo(_Command, tag="memo"):
 
 
 class AskForMemos(_Command, tag="memos"):
-    """Answered by `Memos`."""
+    """Answered by `ReceivedMemos`."""
 
 
 class AskForStatistics(_Command, tag="statistics"):
-    """Answered by `Memos`, with those that carry the statistics of sites."""
+    """Answered by `ReceivedMemos`, with those that carry the statistics of sites."""
 
 
 # means over all workers
 
 
 class TakeMean(_Command, tag="merge"):
-    """Average `vector`, or without one the parameters. Answered by `Mean`.
+    """Average `vector`, or without one the parameters. Answered by `MeanTaken`.
 
     With `show`, `OwnModelFixed` comes first, and the mean only after `OwnModelCopied`.
     """

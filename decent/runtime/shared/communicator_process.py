@@ -84,7 +84,7 @@ class CommunicatorSpec:
     record: bool = False  # for `decent dev replay`
     span: CheckpointSpan | None = None  # the checkpoint to resume from
     rejoins: bool = False  # was restarted while the others run
-    adopts: bool | None = False  # begins with a neighbour's parameters; None: `Begin` will tell
+    adopts: bool | None = False  # begins with a neighbour's parameters; None: see `BeginTraining`
     here: tuple[int, ...] = ()  # workers of this machine; empty: all are
     returns: bool = False  # is restarted if it dies, so its peers are not told
     threads: int = 1  # that it may use for the compiled loops of the codes
@@ -282,7 +282,6 @@ def receive_spec(connection: Connection) -> CommunicatorSpec:
 
 
 def as_error(kind: str, text: str) -> DecentError:
-    """Return the communicator's error, given its type and text."""
     found = getattr(errors, kind, None)
     if isinstance(found, type) and issubclass(found, DecentError):
         return found(text)

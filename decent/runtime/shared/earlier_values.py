@@ -4,7 +4,7 @@ Training needs these values b to find the changes x − b that its model lacks (
 They are kept by chunk, in one of three forms:
 
     whole     `base` has all values of the chunk
-    listed    the chunk's part of `base` has the positions that were changed, and their values
+    listed    the chunk's span of `base` has the positions that were changed, and their values
               before each change. The system provides only the pages that such a list reaches, so
               sparse changes need no copy of the model
     coded     it has the dense updates that were added, which are far smaller than the values too.
@@ -114,26 +114,27 @@ class EarlierValues:
 
         The caller reads them anyway, so that saves a pass over memory.
         """
-        part = slice(chunks.start, chunks.stop)
-        changed = np.count_nonzero(self._changed[part])
+        chosen = slice(chunks.start, chunks.stop)
+        changed = np.count_nonzero(self._changed[chosen])
         if self._form[0] == NOTHING:
             return None
         has_whole_words = not self._chunk % (32 * GROUP)
         if self._form[0] == CODED and change and has_whole_words:
             self._keep_codes(chunks, change)
             return None
-        if changed and (changed < len(chunks) or np.count_nonzero(self._lengths[part])):
+        if changed and (changed < len(chunks) or np.count_nonzero(self._lengths[chosen])):
             for chunk in chunks:
                 self.before_change(chunk, MIXED)
-        self._lengths[part] = 0
-        self._changed[part] = MIXED
-        return None if changed else self._base[part.start * self._chunk : part.stop * self._chunk]
+        self._lengths[chosen] = 0
+        self._changed[chosen] = MIXED
+        span = slice(chunks.start * self._chunk, chunks.stop * self._chunk)
+        return None if changed else self._base[span]
 
     def _keep_codes(self, chunks: range, change: DenseChange) -> None:
         """Append a dense change to the coded chunks. Save the values of those without room."""
-        part = slice(chunks.start, chunks.stop)
-        is_changed = self._changed[part] != 0
-        counts = -self._lengths[part] * is_changed
+        chosen = slice(chunks.start, chunks.stop)
+        is_changed = self._changed[chosen] != 0
+        counts = -self._lengths[chosen] * is_changed
         fits = ((counts > 0) | ~is_changed) & (counts + len(change) <= MOST_CODED)
         fits[-1] &= chunks.stop * self._chunk <= len(self._base)  # the last chunk may be short
         for index in np.flatnonzero(~fits):
@@ -143,17 +144,17 @@ class EarlierValues:
             counts = (counts + 1) * fits
             scaled = update.bits, update.scales, update.codes, factor
             dense.loops().keep(self._chunk, self._chunk // MOST_CODED, counts, kept, scaled)
-        self._lengths[part] = -counts
-        self._changed[part] = MIXED
+        self._lengths[chosen] = -counts
+        self._changed[chosen] = MIXED
 
-    def add_coded_changes(self, part: slice, v: Array, copies_back: bool) -> None:
-        """Add the updates of a `part` whose chunks are coded to its contiguous values `v`.
+    def add_coded_changes(self, span: slice, v: Array, copies_back: bool) -> None:
+        """Add the updates of a `span` whose chunks are coded to its contiguous values `v`.
 
         With `copies_back`, the vector gets the result.
         """
-        copy = self._vector[part] if copies_back else v[:0]
+        copy = self._vector[span] if copies_back else v[:0]
         kept = self._chunk, self._chunk // MOST_CODED, -self._lengths, self._base.view(np.int32)
-        dense.loops().repeat(*kept, part.start, v, copy)
+        dense.loops().repeat(*kept, span.start, v, copy)
 
     def before_sparse_change(self, chunk: int, positions: Array) -> None:
         """Save the old values at `positions` of one chunk, before a sparse update changes them."""
@@ -169,20 +170,20 @@ class EarlierValues:
         self._lengths[chunk] = end
         self._changed[chunk] = MIXED
 
-    # in training. `part` is a part of the vector whose chunks are all listed, and v has its values
+    # in training. All chunks in `span` are listed, and v has the model's values there
 
-    def add_changes(self, part: slice, v: Array) -> None:
+    def add_changes(self, span: slice, v: Array) -> None:
         """Add the communicator's pending sparse changes, x − b, to the model's values `v`."""
-        x = self._vector[part]
-        for entries in self._list_entries(part):
+        x = self._vector[span]
+        for entries in self._list_entries(span):
             at = entries.positions
             v[at] = x[at] + (v[at] - entries.values)
 
-    def copy_past_changes(self, part: slice, v: Array) -> None:
+    def copy_past_changes(self, span: slice, v: Array) -> None:
         """Copy the model's values `v` to the vector, keeping the pending changes x − b on top."""
-        x = self._vector[part]
+        x = self._vector[span]
         changes = []
-        for entries in self._list_entries(part):
+        for entries in self._list_entries(span):
             at = entries.positions
             own = v[at]
             changes.append((at, x[at] + (own - entries.values)))
@@ -191,27 +192,27 @@ class EarlierValues:
         for positions, values in changes:
             x[positions] = values
 
-    def equal(self, part: slice, v: Array) -> bool:
-        """Return whether `v` equals this part of the vector before the communicator's changes."""
-        b = self._vector[part].copy()
-        for entries in self._list_entries(part):
+    def equal(self, span: slice, v: Array) -> bool:
+        """Return whether `v` equals this span of the vector before the communicator's changes."""
+        b = self._vector[span].copy()
+        for entries in self._list_entries(span):
             b[entries.positions] = entries.values
         return np.array_equal(b, v)
 
-    def _list_entries(self, part: slice) -> Iterator[SparseChanges]:
-        """Yield each chunk's sparse changes that lie in `part`, the latest first.
+    def _list_entries(self, span: slice) -> Iterator[SparseChanges]:
+        """Yield each chunk's sparse changes that lie in `span`, the latest first.
 
         NumPy keeps the last of several values that are assigned to one position.
         """
-        for chunk in range(part.start // self._chunk, -(-part.stop // self._chunk)):
-            span = self._chunk_span(chunk)
+        for chunk in range(span.start // self._chunk, -(-span.stop // self._chunk)):
+            whole = self._chunk_span(chunk)
             positions, before = (
                 each[: self._lengths[chunk]][::-1] for each in self._sparse_buffers(chunk)
             )
-            positions = positions + np.int64(span.start - part.start)
+            positions = positions + np.int64(whole.start - span.start)
             inside: Array | slice = slice(None)
-            if span.start < part.start or part.stop < span.stop:
-                inside = np.flatnonzero((positions >= 0) & (positions < part.stop - part.start))
+            if whole.start < span.start or span.stop < whole.stop:
+                inside = np.flatnonzero((positions >= 0) & (positions < span.stop - span.start))
             yield SparseChanges(positions[inside], before, inside)
 
     def _chunk_span(self, chunk: int) -> slice:

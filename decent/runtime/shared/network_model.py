@@ -89,7 +89,6 @@ class Network:
         return packet._replace(payload=payload, check=packet.check or checksum(packet.payload))
 
     def link(self, pair: tuple[int, int]) -> Link:
-        """Return the link between two workers."""
         index = self.topology.edge_index.get((min(pair), max(pair)))
         if self.topology.links is None or index is None:
             return self.default

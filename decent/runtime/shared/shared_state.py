@@ -1,6 +1,6 @@
 """The memory that a training process shares with its communicator.
 
-It is one piece of memory, which disappears with the last process that has it open:
+It is one area of memory, which disappears with the last process that has it open:
 
     page 0       integers and counters, each written by one of the two processes, without a lock
     then         the time of the last exchange with each neighbour, and the time until its end
@@ -164,7 +164,7 @@ class SharedState:
         self.copied[self.copied < NEVER] = steps
 
     def slice_of_chunks(self, first: int, end: int) -> slice:
-        """Return the slice of the parameter vector that the chunks [`first`, `end`) cover."""
+        """Return the span of the parameter vector that the chunks [`first`, `end`) cover."""
         return slice(first * self.chunk, min(end * self.chunk, len(self.base)))
 
     def chunks_in_range(self, start: int, stop: int) -> slice:
@@ -242,5 +242,4 @@ class SharedState:
 
 
 def _whole_pages(size: int) -> int:
-    """Return `size`, rounded up to whole pages."""
     return -(-size // PAGE) * PAGE

@@ -2,7 +2,8 @@
 
 The parameters are divided into buckets. At the end of a local step, a bucket gets its correction c,
 and a copy of its values is sent to the host. While the GPU computes the next step, a thread
-synchronises that copy with the vector (see `model_sync`), which gives the next correction.
+synchronises that copy with the vector (see `model_sync`), which gives the next correction. So
+corrections reach the model one step later than on the CPU.
 
     on the GPU     w = v + c;   v ← w, rounded;   send w
     on the host    x, b ← x + (w − b);   c ← b − v

@@ -46,7 +46,7 @@ SAMPLE = 16
 """values of each tensor that are published for workers that have it in another precision"""
 ROUNDING, LEAST = 2**-7, 2**-20
 """by how much those may differ: relatively, and where float16 underflows"""
-BLOCK = 1 << 18
+TILE = 1 << 18
 """values that are converted to another precision at a time"""
 
 
@@ -185,11 +185,11 @@ def _exact_half_precisions(tensor: Tensor) -> list[str]:
     """Return the 16-bit dtypes that hold all values of a float32 tensor without rounding."""
     if tensor.dtype != torch.float32:
         return []
-    blocks = torch.split(tensor.detach().flatten(), BLOCK)
+    tiles = torch.split(tensor.detach().flatten(), TILE)
     return [
         name
         for name in ("bfloat16", "float16")
-        if all(each.to("cpu", getattr(torch, name)).float().equal(each.cpu()) for each in blocks)
+        if all(each.to("cpu", getattr(torch, name)).float().equal(each.cpu()) for each in tiles)
     ]
 
 

@@ -1,8 +1,9 @@
 """`Gossip`, through which a training script takes part in a decentralised run.
 
 At `step()` the model is synchronised with a vector, through which a separate communicator process
-exchanges parameters with peers. Training never waits for a peer. In a script that runs alone,
-without `decent launch` and without a topology, `Gossip` changes nothing and costs nothing.
+exchanges parameters with peers. A step may wait briefly for its exchanges (`exchange.wait`), and
+sites with private data wait for each other. In a script that runs alone, without `decent launch`
+and without a topology, `Gossip` changes nothing and costs nothing.
 
 `lifecycle` has the code behind its methods.
 """
@@ -68,8 +69,8 @@ class Gossip:
     in a step; give it if machines differ in it, and the data do not come from a loader of
     `decent.shard`.
 
-    By default, all workers average their models together from time to time. Unless `averaging` is
-    set, a topology, or a schedule or dynamics for pairs, makes them average in pairs.
+    By default, each worker sends its compressed changes to all others after its steps. A topology,
+    or a schedule or dynamics for pairs, makes them average in pairs unless `averaging` is set.
 
     Use it as a context manager: the end of the block merges, unless merge() was called before or an
     exception ends the block. A worker that ends without a merge saves its own model in its folder.

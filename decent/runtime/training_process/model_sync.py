@@ -20,7 +20,8 @@ and only with the chunks concerned:
 
 The first half is done right after the optimizers' steps if possible, and the second in
 `gossip.step()`. So what the script does in between, such as clamping or masking, has the last word
-both in the model and in what peers see.
+both in the model and in what peers see. An unchanged script has no code between the two, so one
+pass does both.
 
 While a script tests or saves the workers' common model, both v and b are that model, and x stays
 this worker's own. So the same formula gives the script its own model back, without a further copy.

@@ -141,7 +141,6 @@ class OptimizerHooks:
             self._after_change(self._stepped.issuperset(self._optimizers))
 
     def _updated_by(self, optimizer: Optimizer) -> set[int]:
-        """Return the ids of the model's learnable parameters that `optimizer` updates."""
         ids = {id(each) for group in optimizer.param_groups for each in group["params"]}
         return ids & self._learnable
 

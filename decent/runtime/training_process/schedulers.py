@@ -218,8 +218,7 @@ class ObservedLength:
 
 def _step_scheduler(scheduler: LRScheduler, times: int) -> None:
     if times > 0:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # about steps of a scheduler without its optimizer's
+        with warnings.catch_warnings(action="ignore"):  # about steps without the optimizer's
             for _ in range(times):
                 scheduler.step()
 

@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from decent.errors import TaskError
 from decent.learning.fingerprint import fingerprint
+from decent.model.row_names import is_from
 from decent.runtime.data.division import EpochDivision, LoaderData
 from decent.runtime.data.readers import DataShard, Reader
 from decent.runtime.world import World, here
@@ -58,13 +59,11 @@ def shard(data: Any) -> Any:
     if isinstance(data, DataLoader):
         return _shard_loader(data, world)
     is_stream = isinstance(data, IterableDataset) or not hasattr(data, "__getitem__")
-    if world.n == 1 and (
-        not is_stream or _is_instance_by_name(data, "datasets", "IterableDataset")
-    ):
+    if world.n == 1 and (not is_stream or is_from(data, "datasets", "IterableDataset")):
         return data
-    if _is_instance_by_name(data, "datasets", "DatasetDict", "IterableDatasetDict"):
+    if is_from(data, "datasets", "DatasetDict", "IterableDatasetDict"):
         return type(data)({split: shard(part) for split, part in data.items()})
-    if _is_instance_by_name(data, "datasets", "IterableDataset"):
+    if is_from(data, "datasets", "IterableDataset"):
         from datasets.distributed import split_dataset_by_node
 
         return split_dataset_by_node(data, world.me, world.n)
@@ -74,9 +73,9 @@ def shard(data: Any) -> Any:
     order = stream(world.config.seed, "shard").permutation(len(data))
     own = sorted(order[world.me :: world.n].tolist())
     _register_shard(data, world)
-    if _is_instance_by_name(data, "datasets", "Dataset"):
+    if is_from(data, "datasets", "Dataset"):
         return data.select(own)
-    if _is_instance_by_name(data, "pandas", "DataFrame", "Series"):
+    if is_from(data, "pandas", "DataFrame", "Series"):
         return data.iloc[own]
     return sets.Subset(data, own)
 
@@ -91,14 +90,6 @@ def _register_shard(
     if world.folder is not None:
         world.readers.shares.append(share)
     return share.fingerprint
-
-
-def _is_instance_by_name(data: Any, package: str, *names: str) -> bool:
-    """Return whether `data` is an instance of one of these classes, without importing `package`."""
-    return any(
-        kind.__module__.partition(".")[0] == package and kind.__name__ in names
-        for kind in type(data).__mro__
-    )
 
 
 class StridedStream(IterableDataset[Any]):
@@ -299,7 +290,6 @@ def _shard_loader(loader: DataLoader[Any], world: World) -> DataLoader[Any]:
 
 
 def _sampler_of_share(loader: DataLoader[Any], world: World) -> sets.Sampler[Any]:
-    """Return the sampler of this worker's share."""
     data: Any = loader.dataset
     shuffles = type(loader.sampler) is sets.RandomSampler
     if shuffles or world.ranks > 1:  # processes of one worker have to run equally many batches

@@ -89,7 +89,7 @@ class SiteSteps:
 
     def _missing_sites(self) -> list[int]:
         dead = [site for site, each in self._progress.neighbours.items() if each.dead]
-        return dead if self._session.step_end.missing_sites else []
+        return dead if self._session.shared.missing_sites else []
 
     def _living(self) -> dict[int, m.Progress]:
         """Return the latest reports of the other sites that are neither dead nor finished."""
@@ -117,7 +117,7 @@ class SiteSteps:
     @property
     def lead_step(self) -> int:
         """The step at which this site is level with the others; 0 unless it is far behind."""
-        lead = self._session.step_end.lead_tick
+        lead = self._session.shared.lead_tick
         return self.step_at(lead) if lead > self.tick else 0
 
     def step_at(self, tick: int) -> int:
@@ -128,13 +128,13 @@ class SiteSteps:
     @property
     def is_past_end(self) -> bool:
         """True if another site has ended, and this one has further steps than it."""
-        return self.tick > self._session.step_end.last_tick
+        return self.tick > self._session.shared.last_tick
 
     @property
     def is_out_of_step(self) -> bool:
         """True if no other site would match the next step, which must then have no effect."""
-        step_end = self._session.step_end
-        return step_end.lead_tick > self.tick or self.tick >= step_end.last_tick
+        shared = self._session.shared
+        return shared.lead_tick > self.tick or self.tick >= shared.last_tick
 
     def lagging(self) -> list[int]:
         """Return the living sites that have yet to reach this site's tick."""

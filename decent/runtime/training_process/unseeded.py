@@ -84,7 +84,6 @@ class CreatedGenerators:
         return hash(tuple(state["state"]["state"] for _, state in states))
 
     def reseed(self) -> None:
-        """Give each generator a seed of the system."""
         seed_from_system(self._followed)
 
 

@@ -164,12 +164,10 @@ class Engine:
 
     @property
     def gradients(self) -> int:
-        """The number of gradients that all workers have taken."""
         return int(self.tally[0].sum())
 
     @property
     def exchanges(self) -> int:
-        """The number of exchanges so far."""
         return int(self.tally[1].sum())
 
     @property

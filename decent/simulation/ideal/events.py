@@ -53,7 +53,6 @@ class Events(NamedTuple):
 
     @classmethod
     def none(cls) -> Events:
-        """Return an empty set of events."""
         return cls(np.empty(0), np.empty(0, np.int64), np.empty(0, np.int64))
 
 
@@ -66,12 +65,10 @@ class EventSource(Protocol):
 
     def until(self, time: float) -> Events:
         """Return the events since the last call and before `time`."""
-        ...
 
     @property
     def end(self) -> float | None:
         """The time after which there are no events, once it is known."""
-        ...
 
 
 class Scheduled:
@@ -117,7 +114,6 @@ class Scheduled:
 
     @property
     def end(self) -> float | None:
-        """The time after which there are no events, once it is known."""
         if self._horizon < np.inf or not self._steps:
             return self._horizon
         if not all(steps.ended for steps in self._steps):
@@ -125,7 +121,6 @@ class Scheduled:
         return float(np.nextafter(max(steps.last for steps in self._steps), np.inf))
 
     def until(self, time: float) -> Events:
-        """Return the events since the last call and before `time`."""
         time = min(time, self._horizon)
         gradients = _concatenate_events([steps.until(time) for steps in self._steps])
         time = min(time, self.end or time)
@@ -314,7 +309,6 @@ class Recorded:
         self._returned = 0
 
     def until(self, time: float) -> Events:
-        """Return the events since the last call and before `time`."""
         start = self._returned
         self._returned = max(start, int(np.searchsorted(self._events.time, time)))
         return self._events.select(np.arange(start, self._returned))

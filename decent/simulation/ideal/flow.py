@@ -25,8 +25,8 @@ from scipy.linalg import cdf2rdf
 from torch import Tensor
 
 from decent.dynamics import System
+from decent.simulation.ideal.events import Floats
 
-Floats = NDArray[np.float64]
 ACCURACY = 1e-11
 """The largest error of modes, relative to the matrix exponential."""
 LARGEST_CONDITION = 1e6

@@ -134,16 +134,13 @@ class IdealRun(StackedRun):
         return RunCosts(engine.time, engine.gradients, exchanges, seconds, sent)
 
     def points(self) -> Tensor:
-        """Return the parameters of all workers, [replicas · n, d]."""
         return self.engine.points()
 
     def loss(self) -> float | None:
-        """Return the mean of the workers' latest losses, or None before the first."""
         losses = self.engine.steps.losses[~self.engine.steps.losses.isnan()]
         return float(losses.mean()) if len(losses) else None
 
     def worker_result(self, me: int) -> WorkerResult:
-        """Return the `steps`, `loss` and `stats` of a worker."""
         steps, started, answered = self.engine.tally[:, me].tolist()
         exchanged = started + answered
         size = self.objective.size
@@ -171,7 +168,6 @@ class IdealRun(StackedRun):
         return torch.stack([share * slot for share, slot in slots]).sum(0)
 
     def _save_checkpoint(self) -> None:
-        """Write the checkpoint."""
         assert self.out is not None
         texts = {
             **compat.METADATA,

@@ -38,7 +38,6 @@ class Choco:
         check_option("gamma", self.gamma, 0 < self.gamma <= 1, "above 0 and at most 1")
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the workers' parameters, initially and after every round."""
         W = problem.matrix(static(problem.topology).weights(0))
         optimizer = problem.local()
         x = problem.start

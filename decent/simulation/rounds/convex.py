@@ -43,7 +43,6 @@ class GradientTracking:
     name: ClassVar[str] = "tracking"
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the workers' parameters and total costs, initially and after every round."""
         eta = self._default_step_size(problem) if self.step is None else self.step
         x = problem.start
         messages = 0.0
@@ -106,7 +105,6 @@ class ADOM:
     name: ClassVar[str] = "adom"
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the workers' parameters and total costs, initially and after every round."""
         mu, L = problem.constants(self.name)
         times_W, chi, T = self._gossip_matrix(problem)
         tau_2 = math.sqrt(mu / L)
@@ -182,7 +180,6 @@ class MSDA:
     name: ClassVar[str] = "msda"
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the workers' parameters and total costs, initially and after every round."""
         mu, L = problem.constants(self.name)
         dual_gradients = problem.dual_gradients(self.name)
         laplacian, gap = problem.gossip_matrix()
@@ -245,7 +242,6 @@ class Continuized:
     name: ClassVar[str] = "continuized"
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the workers' parameters and total costs, initially and after every round."""
         mu, L = problem.constants(self.name)
         dual_gradients = problem.dual_gradients(self.name)
         yield Round(problem.start, 0, 0)

@@ -126,7 +126,6 @@ class _OwnEncoding(RowEncoding):
 
 
 def numpy_dtype(tensor: Tensor) -> DType:
-    """Return numpy's dtype for the values of `tensor`."""
     return np.dtype(str(tensor.dtype).removeprefix("torch."))
 
 

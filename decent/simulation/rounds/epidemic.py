@@ -35,7 +35,6 @@ class Epidemic:
             check_option("peers", self.peers, is_count, "a whole number, at least 1")
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the workers' parameters, initially and after every round."""
         optimizer = problem.local()
         random = stream(problem.seed if self.seed is None else self.seed, "epidemic")
         x = problem.start

@@ -33,7 +33,6 @@ class SGP:
     name: ClassVar[str] = "sgp"
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the workers' parameters, initially and after every round."""
         optimizer = problem.local()
         x = problem.start
         w = torch.ones_like(x[:, :1])

@@ -35,7 +35,6 @@ class QuasiGlobalMomentum:
         check_option("mu", self.mu, 0 <= self.mu < 1, "at least 0 and below 1")
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the workers' parameters, initially and after every round."""
         optimizer = problem.local()
         _remove_momentum(optimizer)
         x = problem.start

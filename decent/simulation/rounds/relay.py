@@ -31,7 +31,6 @@ class RelaySGD:
     name: ClassVar[str] = "relay"
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the workers' parameters, initially and after every round."""
         optimizer = problem.local()
         tree = spanning_tree(problem.topology)
         ends = problem.ends(tree)

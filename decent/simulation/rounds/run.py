@@ -129,7 +129,6 @@ class RoundsRun(StackedRun):
         return self.optimizer(points)
 
     def train(self, watch: Watch) -> None:
-        """Run all rounds, and record metrics at regular intervals."""
         steps = self.config.steps
         shown_s = -math.inf
         recorded = -1.0
@@ -152,7 +151,6 @@ class RoundsRun(StackedRun):
         return super().merge()
 
     def details(self) -> Outcome:
-        """Return the simulation's statistics, graph and warnings, for the run's outcome."""
         return {
             **super().details(),
             "unused": self._unused_keys(),
@@ -198,11 +196,9 @@ class RoundsRun(StackedRun):
         return RunCosts(gradients, self.n * gradients, self.latest.messages, seconds, sent)
 
     def points(self) -> Tensor:
-        """Return the parameters of all workers, [n, d]."""
         return self.latest.points
 
     def loss(self) -> float | None:
-        """Return the mean loss at the latest gradients."""
         return self.problem.loss
 
     def worker_result(self, me: int) -> WorkerResult:

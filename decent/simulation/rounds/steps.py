@@ -38,7 +38,6 @@ class AllReduce:
     name: ClassVar[str] = "all_reduce"
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the workers' parameters and total costs, initially and after every round."""
         optimizer = problem.local()
         first_worker = problem.workers[:1]
         x = problem.mean_of_start(weighted=False)
@@ -70,7 +69,6 @@ class DPSGD:
     name: ClassVar[str] = "dpsgd"
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the workers' parameters and total costs, initially and after every round."""
         optimizer = problem.local(self._step_times_smoothness(problem))
         x = problem.start
         messages = 0.0
@@ -116,7 +114,6 @@ class RandomGossip:
             )
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the workers' parameters and total costs, initially and after every round."""
         x = problem.start
         optimizer = problem.local()
         edges = RandomEdges(problem.topology, self.seed)
@@ -163,7 +160,6 @@ class GossipPGA(WithPeriod):
     gossips: ClassVar[bool] = True
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the workers' parameters and total costs, initially and after every round."""
         x = problem.start
         optimizer = problem.local()
         messages = 0.0
@@ -215,7 +211,6 @@ class DiLoCo(WithPeriod):
     name: ClassVar[str] = "diloco"
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the workers' parameters and total costs, initially and after every round."""
         optimizer = problem.local()
         outer = SGD(self.lr, self.momentum, nesterov=True)
         first_row = problem.workers.new_zeros(1)
@@ -257,7 +252,6 @@ class NoLoCo(WithPeriod):
     name: ClassVar[str] = "noloco"
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the workers' parameters and total costs, initially and after every round."""
         optimizer = problem.local()
         theta = problem.start
         phi = problem.start

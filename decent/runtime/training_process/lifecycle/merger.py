@@ -11,11 +11,10 @@ from decent.errors import ModelError
 from decent.model.buffers import WeightedModel
 from decent.model.changes import Snapshot
 from decent.model.modules import unfrozen
+from decent.model.vector import Vector
 from decent.runtime.training_process import phases
 from decent.runtime.training_process.lifecycle.reporter import Reporter
 from decent.runtime.training_process.lifecycle.state import WorkerState
-
-Vector = np.ndarray[Any, Any]
 
 
 class Merger:
@@ -67,7 +66,7 @@ class Merger:
             if not state.settings.apart:
                 if state.world.ranks > 1 or state.world.has_privacy:
                     batches = None
-                base = state.frozen.unchanged().keys()
+                base = state.inventory.stored_once.unchanged().keys()
                 replica = WeightedModel(state.whole_model, weight, batches, forward, base)
                 state.result.finish_merge(
                     [replica],
@@ -113,8 +112,7 @@ class Merger:
             state.session.check_complete_mean()
         return np.asarray(state.group.broadcast(mean))
 
-    def _mean_over_workers(self, vectors: Iterable[Vector], weights: Sequence[float]) -> Vector:
-        """Return the mean over all workers, given the vector and weight of this one."""
+    def _mean_over_workers(self, vectors: Iterable[Vector], weights: Sequence[float]) -> Any:
         [vector] = vectors
         [weight] = weights
         return self._state.session.mean(vector, weight)

@@ -95,7 +95,6 @@ class WorkerState:
         )
         self.progress.begin(self.checkpointer.steps, self.checkpointer.steps)
         self.learnable = [*inventory.learnable.values()]
-        self.frozen = inventory.stored_once
         self._saved = UserList(self.learnable)  # the result outlives this state, the model must not
         self.result = ResultWriter(
             world.me,
@@ -104,7 +103,7 @@ class WorkerState:
             self.checkpointer.measured,
             proxy(self._saved),
             world.here,
-            proxy(self.frozen),
+            proxy(inventory.stored_once),
             world.is_attached,
         )
         self.metrics = MetricsLog(self.checkpointer.journal, planned, tracker.open_tracker(world))
@@ -136,7 +135,6 @@ class WorkerState:
             self.progress.restore(found["progress"])
 
     def save_own_model(self) -> None:
-        """Save this worker's unmerged model in its folder."""
         with unfrozen(self.learnable):
             self.result.save_own_model(self.whole_model, self.progress.step)
 

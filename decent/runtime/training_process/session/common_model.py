@@ -72,7 +72,6 @@ class CommonModelAccess:
 
     @property
     def exchanged_bytes(self) -> float:
-        """The payload that this worker has sent and received so far."""
         counters = self._shared.counters()
         return counters["bytes_sent"] + counters["bytes_received"]
 

@@ -110,7 +110,7 @@ class PeerSession(Session):
         """when training began, in seconds of the trace"""
         self._first_step = steps
         """the local steps before it began in this process"""
-        self._shared = shared = spec.shared_state()
+        self.shared = shared = spec.shared_state()
         self._lock, lock_span = _make_locks(spec, shared)
         every_step = spec.record or has_residual
         copies = async_model_sync.copies_for(inventory, access is not None)
@@ -192,7 +192,7 @@ class PeerSession(Session):
         self.has_model = ready.has_model
         self._began_s = self._now_s()
         self._first_step = ready.steps
-        self._shared.begin(ready.steps)
+        self.shared.begin(ready.steps)
         if self._world.span is not None or self._world.rejoins or self._spec.adopts:
             self._copy_to_model()
         if self._spec.adopts:
@@ -229,9 +229,9 @@ class PeerSession(Session):
         self._model_sync.sync()
 
     def end_training(self) -> dict[str, Any]:
-        steps = self._shared.steps - self._first_step
+        steps = self.shared.steps - self._first_step
         copied = max(0, self._model_sync.copied_step - self._first_step)
-        shared = self._shared.counters()["shared_steps"] - self._first_step
+        shared = self.shared.counters()["shared_steps"] - self._first_step
         self._model_sync.sync()
         if not self._model_sync.transfer.model_changed:
             is_expected = steps >= MANY_STEPS and self._world.config.script.is_set
@@ -242,7 +242,7 @@ class PeerSession(Session):
         return {}
 
     def checkpoint_step(self, last: int, every: int) -> float:
-        return self._shared.cut_step
+        return self.shared.cut_step
 
     def checkpoint[T](
         self, copy: Callable[[], T], last: CheckpointSpan
@@ -256,7 +256,7 @@ class PeerSession(Session):
             self.common_model.end_without_model(drops_rest=False)
         self._means.begin_merge(weight)
         self._copy_to_model()
-        vector = self._shared.state[0]
+        vector = self.shared.state[0]
         layout = self._model_sync.layout
         own = vector.copy() if has_adapters(layout) else vector
         keep_own()  # the model may be a view of the vector, which the result replaces
@@ -287,7 +287,7 @@ class PeerSession(Session):
 
     @property
     def communicator_cpu_s(self) -> float:
-        return self._shared.cpu_ms / 1000
+        return self.shared.cpu_ms / 1000
 
     def exchange(
         self, outgoing: Mapping[int, bytes], senders: Sequence[int], label: int
@@ -319,7 +319,7 @@ class PeerSession(Session):
         """Return each parameter's values in the shared vector, by the parameter's `id`."""
         layout = self._model_sync.layout
         parameters = self._model_sync.parameters.values()
-        found = zip(parameters, layout.parts(self._shared.state[0]), layout.shapes, strict=True)
+        found = zip(parameters, layout.parts(self.shared.state[0]), layout.shapes, strict=True)
         return {id(each): torch.from_numpy(flat).view(shape) for each, flat, shape in found}
 
     def leave(self, within_s: float) -> list[int]:
@@ -359,19 +359,19 @@ class PeerSession(Session):
         self._means.begin_measurements()
 
     def status(self) -> WorkerStatus:
-        counters = self._shared.counters()
+        counters = self.shared.counters()
         exchanges = round(counters["started"] + counters["answered"] + counters["means"])
         zero = time.time() - self._now_s()
         exchanged_at = {
             peer: round(zero + max(exchanged_s, self._began_s), 3)
-            for peer, exchanged_s in self._shared.exchanged_s().items()
+            for peer, exchanged_s in self.shared.exchanged_s().items()
         }
         return {
             **cast(WorkerStatus, counters),
             "exchanges": exchanges,
             "exchanged_at": exchanged_at,
             "waited_s": self.waits.total_s,
-            "unfinished_s": self._shared.unfinished_s(),
+            "unfinished_s": self.shared.unfinished_s(),
         }
 
     def _now_s(self) -> float:

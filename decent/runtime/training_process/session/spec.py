@@ -27,11 +27,6 @@ def spare_cores(world: World, trains_on_cpu: bool) -> int:
     return max(0, cores() // (len(world.here) or world.n) - training)
 
 
-def has_spare_cores(world: World, trains_on_cpu: bool = True) -> bool:
-    """Return whether this machine has a core for each communicator, next to those that train."""
-    return spare_cores(world, trains_on_cpu) > 0
-
-
 def communicator_spec(
     world: World,
     topology: Topology,
@@ -70,7 +65,7 @@ def communicator_spec(
     limits = replace(settings.limits, wait=wait, keeps_ratio=method.config.keeps_ratio)
     if limits.sites and not world.here:  # all workers are this launcher's
         limits = replace(limits, sites=replace(limits.sites, may_return=False))
-    has_own_core = world.is_simulated or has_spare_cores(world, trains_on_cpu)
+    has_own_core = world.is_simulated or spare_cores(world, trains_on_cpu) > 0
     if world.is_attached and not (limits.sites or has_own_core):
         least = LEAST_EFFORT * torch.get_num_threads() if trains_on_cpu else SPARING
         limits = replace(limits, effort=SPARING, least_effort=least)

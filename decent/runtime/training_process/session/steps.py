@@ -76,21 +76,6 @@ class StepEnd:
         """True if the current step will wait for its exchanges (see `worker.step_wait`)."""
         return self._shared.wait_us > 0 and self._model_sync.can_hand_over
 
-    @property
-    def lead_tick(self) -> int:
-        """See `ProgressTracker.lead_tick`."""
-        return self._shared.lead_tick
-
-    @property
-    def last_tick(self) -> int:
-        """See `ProgressTracker.last_tick`."""
-        return self._shared.last_tick
-
-    @property
-    def missing_sites(self) -> int:
-        """The number of dead sites for which this one waits."""
-        return self._shared.missing_sites
-
     def _step_with_peers(self, thorough: bool) -> None:
         """End a step, and give the model the result of its exchanges if that comes in time."""
         shared = self._shared
