@@ -43,7 +43,7 @@ from decent.runtime.shared.checkpoint_files import Checkpoints
 from decent.runtime.shared.endpoints import SLOW_START, Endpoints
 from decent.system.files import belongs_to_user
 from decent.topology import Topology
-from decent.worker import CheckpointSpan, consistent_cut
+from decent.worker import CheckpointSpan
 
 CHANGEABLE = ("runtime.", "simulation.", "work.until")
 """tables and keys of the configuration that may change before a run resumes"""
@@ -349,9 +349,7 @@ def _is_run_finished(out: Path) -> bool:
     return summary.get("interrupted") is False and summary.get("faults") == []
 
 
-def prepare_resume(
-    out: Path, restarts: int = 0, told: bool = False, workers: int | None = None
-) -> RunRecord:
+def prepare_resume(out: Path, restarts: int = 0, workers: int | None = None) -> RunRecord:
     """Return the run in `out` with the checkpoints at which its workers resume.
 
     If `restarts` is not 0, workers without a checkpoint may rejoin the others with a neighbour's
@@ -360,9 +358,6 @@ def prepare_resume(
 
     Sites with private data need no `restarts` for that. Neither does a run that can grow, which may
     also go on with more or fewer `workers`.
-
-    With `told`, workers on other machines count with the checkpoints that they have listed in
-    `out`. Their files cannot be compared, so the newest checkpoints that fit together are used.
 
     Raises InputError if `out` has no run, the configuration has changed, or checkpoints are
     missing; DamagedFile, UntrustedCode.
@@ -396,10 +391,7 @@ def prepare_resume(
         )
     damaged: list[str] = []
     with folder_lock(out):  # a run that goes on replaces its checkpoints while they are read
-        if told:
-            spans = _points_of_all_machines(out, run, damaged)
-        else:
-            spans = checkpoint_files.resume_points(out, config.places, run.group_size, damaged)
+        spans = checkpoint_files.resume_points(out, config.places, run.group_size, damaged)
     if not spans:
         what = "all checkpoints are damaged" if damaged else "this run has no checkpoint"
         raise ConfigError(
@@ -413,7 +405,7 @@ def prepare_resume(
             "; ".join([*damaged, f"--resume {out}: {_describe_missing_checkpoints(missing)}"]),
             remedy="add --restarts 1 to let them rejoin with a neighbour's model",
         )
-    if run.group_size > 1 and not told:
+    if run.group_size > 1:
         spans = _prefer_recent_checkpoints(out, run, spans, config.places)
     numbers = sorted(range(config.places), key=lambda worker: worker not in spans)
     running = sorted(numbers[: workers or max(run.workers, len(spans))])
@@ -431,21 +423,6 @@ def prepare_resume(
         return _with_missing_fields(run, out, local)
     script = msgspec.to_builtins(local.script)
     return msgspec.structs.replace(run, config=run.config | {"script": script})
-
-
-def _points_of_all_machines(
-    out: Path, run: RunRecord, damaged: list[str]
-) -> dict[int, CheckpointSpan]:
-    """Return the checkpoints to resume from, also of workers that have only listed theirs."""
-    usable: dict[int, list[CheckpointSpan]] = {}
-    for me in range(run.workers):
-        files = run.checkpoints(out, me)
-        damage = {span: files.describe_damage(span) for span in files.spans(told=True)}
-        damaged += filter(None, damage.values())
-        usable[me] = [span for span in damage if not damage[span]]
-    if run.group_size > 1:
-        return consistent_cut(usable)
-    return {me: spans[-1] for me, spans in usable.items() if spans}
 
 
 def _prefer_recent_checkpoints(

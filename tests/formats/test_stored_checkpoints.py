@@ -49,13 +49,11 @@ def test_an_interrupted_simulation_resumes(release: str, stored: Stored, tmp_pat
     assert len(curves[0]) == len(curves[1])
 
 
-def test_checkpoints_on_another_machine_count_if_it_has_listed_them(stored: Stored) -> None:
+def test_a_worker_whose_checkpoints_are_elsewhere_may_rejoin(stored: Stored) -> None:
     run = stored("3ad193f", "broken-run")
-    expected = prepare_resume(run).spans
     other = checkpoint_files.Checkpoints(run, 1, 2)
     other.publish_listing(other.spans())
     shutil.rmtree(other.worker_folder)
-    assert prepare_resume(run, told=True).spans == expected
     assert [*prepare_resume(run, restarts=1).spans] == [0]
 
 
