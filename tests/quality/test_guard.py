@@ -7,7 +7,7 @@ import pytest
 
 from decent.learning.scaled_rates import ScaledRates
 from decent.model.devices import torch_threads
-from decent.worker.continuous import drift, sender, shares
+from decent.worker.continuous import drift, scaling, shares
 from decent.worker.continuous.budget import SendBudget
 from decent.worker.lockstep import Lockstep
 from experiments.tools.reproduce.experiment import CheckResult, check_figures, find_experiment
@@ -35,7 +35,7 @@ def tenth_of(function: Callable[..., float]) -> Callable[..., float]:
 
 
 FAULTS: dict[str, tuple[str, object, str, Any]] = {
-    "updates are halved": ("images, divided and late", sender, "update_weight_of", halved_weight),
+    "updates are halved": ("images, divided and late", scaling, "update_weight_of", halved_weight),
     "the rate is not raised": ("mild skew", ScaledRates, "set_factor", lambda *_: None),
     "too few values are sent": (
         "images, slow link",

@@ -35,6 +35,7 @@ from decent.testing import (
 )
 from decent.topology import Link, family
 from decent.worker import Packet, Worker
+from decent.worker.codes.dense import Changes
 from decent.worker.continuous import history
 from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.continuous.screen import OutlierDecision, OutlierScreen
@@ -380,7 +381,7 @@ def test_a_held_change_is_compared_with_the_changes_that_a_peer_has_made_then(
         return SimpleNamespace(report=report, recent=usual, stage=Stage.TRAINING)
 
     screen = OutlierScreen(1, pieces=1)
-    screen.measure(0, np.full(4, size), norm=0.5, step=1, written=False, planned=1)
+    screen.measure(0, Changes.of(np.full(4, size), 0.5), step=1, written=False, planned=1)
     assert screen.decide(1, [peer(0, 0.0, 0.0)]) is OutlierDecision.HOLD
     assert screen.decide(15, [peer(15, 0.06, 0.2)]) is decision
 
@@ -399,10 +400,10 @@ def test_steps_during_a_hold_are_not_taken_for_one_large_change(
         return SimpleNamespace(report=report, recent=change, stage=Stage.TRAINING)
 
     screen = OutlierScreen(1, pieces=1)
-    screen.measure(0, np.full(4, 0.1), norm=0.1, step=1, written=False, planned=1)
+    screen.measure(0, Changes.of(np.full(4, 0.1), 0.1), step=1, written=False, planned=1)
     assert screen.decide(1, [peer(0, 0.0)]) is OutlierDecision.HOLD
     assert screen.decide(15, [peer(15, 0.07)]) is OutlierDecision.SEND
-    screen.measure(0, np.full(4, 16 * size), norm=1.5, step=16, written=written, planned=1)
+    screen.measure(0, Changes.of(np.full(4, 16 * size), 1.5), step=16, written=written, planned=1)
     assert screen.decide(16, [peer(16, 0.07)]) is decision
 
 

@@ -143,7 +143,7 @@ def test_what_is_set_aside_is_not_lost(lag: int, uplink_bps: float | None, seed:
         noise = sum(step_of(me, step) for me in range(WORKERS) for step in range(STEPS))
         np.testing.assert_allclose(merged(c), START + noise / WORKERS, atol=1e-4)
     assert min(rounds_aside(c)) > 10
-    assert not any(means(worker).replica.aside for worker in c.workers.values())
+    assert not any(means(worker).replica.own.aside for worker in c.workers.values())
 
 
 @pytest.mark.long(unless=["killed"])

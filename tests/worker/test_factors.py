@@ -22,7 +22,7 @@ from decent.simulation.cluster import Pace
 from decent.testing import Cluster, Network, kill, rejoin, resume, step_faults
 from decent.topology import Link, family
 from decent.worker import Worker
-from decent.worker.codes import dense, factors
+from decent.worker.codes import dense, factors, grid
 from decent.worker.codes.tensors import Block, Tensors
 from decent.worker.continuous.replica import Pieces
 from decent.worker.costs import WorkCosts
@@ -399,12 +399,12 @@ def test_any_values_on_a_grid_arrive_unchanged(
     steps = 2.0 ** random.integers(-9, 0, size)
     z = random.normal(size=size) if has_z else np.zeros(1)
     values = np.rint(z / steps + random.uniform(-1, 1, size) * 2.0**bits) * steps
-    grid = rounding.RoundingGrid(z, steps)
-    payload = np.frombuffer(rounding._pack(grid.numbers_of(values)), np.uint8)
-    numbers = rounding._unpack(payload, size)
+    around_z = grid.RoundingGrid(z, steps)
+    payload = np.frombuffer(grid._pack(around_z.numbers_of(values)), np.uint8)
+    numbers = grid._unpack(payload, size)
     assert numbers is not None
-    assert np.array_equal(grid.values_of(numbers), values)
-    assert rounding._unpack(payload[:-1], size) is None
+    assert np.array_equal(around_z.values_of(numbers), values)
+    assert grid._unpack(payload[:-1], size) is None
 
 
 # the default

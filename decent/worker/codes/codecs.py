@@ -52,12 +52,10 @@ class EncodedChunk:
             return self.part(slice(None))
 
     def part(self, span: slice) -> Array:
-        """Return the decoded values in `span`."""
         return self._values[span]
 
     @property
     def payload(self) -> Array:
-        """The bytes of the message."""
         return self.values.view(np.uint8) if self.coded is None else self.coded
 
     def state(self) -> dict[str, Any]:
@@ -108,12 +106,12 @@ class Codec:
         return self, self
 
     def sends_unchanged(self, dtype: DType, size: int = 1024) -> bool:
-        """Return whether `size` values are sent unchanged."""
-        return self._nbytes(size) >= size * dtype.itemsize
+        return self.message_bytes(size, dtype) == size * dtype.itemsize
 
     def message_bytes(self, size: int, dtype: DType) -> int:
         """Return the bytes in which `size` values are sent, if that does not depend on them."""
-        return min(self._nbytes(size), size * dtype.itemsize)
+        encoded = self._nbytes(size)
+        return size * dtype.itemsize if encoded is None else min(encoded, size * dtype.itemsize)
 
     def encode_request(self, values: Array, agreed: Array | None = None) -> EncodedChunk:
         """Encode a chunk of parameters for a request to average it with a peer.
@@ -139,13 +137,13 @@ class Codec:
         """
         if self.sends_unchanged(dtype, size):
             return EncodedChunk(as_values(payload, size, dtype))
-        _check_size(payload, size, self._nbytes(size))
+        _check_size(payload, size, self.message_bytes(size, dtype))
         with np.errstate(over="ignore", invalid="ignore"):
             return self._decode(payload, size, dtype)
 
-    def _nbytes(self, size: int) -> int:
-        """Return the encoded size of `size` values; huge here, so that they are sent raw."""
-        return 2**63
+    def _nbytes(self, size: int) -> int | None:
+        """Return the bytes of `size` encoded values; None if this codec has no `_encode`."""
+        return None
 
     def _encode(self, values: Array) -> Array:
         """Return the payload, [nbytes] uint8."""
@@ -185,7 +183,6 @@ class SinglePrecision(Codec):
         return RoundedChunk(payload.view(self.number), self._widen, dtype)
 
     def _widen(self, numbers: Array) -> Array:
-        """Convert values from the wire's dtype to float32."""
         return numbers
 
 
@@ -310,7 +307,6 @@ class TopK(Codec):
             return self._reply_from_difference(request, coded)
 
     def _reply_from_difference(self, request: EncodedChunk, coded: Array) -> EncodedChunk:
-        """Reconstruct a reply's values from `coded`, their quantized difference to `request`."""
         with np.errstate(over="ignore", invalid="ignore"):
             difference = self._quantizer.decode(coded, request.values.size)
             values = request.values - difference.astype(request.values.dtype, copy=False)
@@ -322,7 +318,6 @@ class TopK(Codec):
 
     @property
     def _request_codec(self) -> Codec:
-        """The codec that compresses the selected values in a request."""
         return BFloat16() if self.bits else Codec()
 
     def decode_message(
@@ -351,7 +346,6 @@ class TopK(Codec):
         return EncodedChunk(self._request_codec.decode_message(values, count, dtype).values, where)
 
     def _count_to_send(self, size: int) -> int:
-        """Return how many of `size` values are sent."""
         return max(1, min(size, round(self.share * size)))
 
 

@@ -15,8 +15,8 @@ from decent.errors import ModelError
 from decent.worker.codes import dense, factors
 from decent.worker.codes.dense import Changes, DenseVector
 from decent.worker.codes.factors import FactorVector
-from decent.worker.codes.sparse import SparseVector
 from decent.worker.codes.tensors import Tensors
+from decent.worker.codes.vectors import SparseVector, Vector
 from decent.worker.costs import RunLoop, run_here
 from decent.worker.slots import BLOCK, Array, DenseChange, Slots
 
@@ -30,8 +30,6 @@ MOST_CHUNKS = 16
 """the most chunks in a piece"""
 WIDER = 4
 """Pieces for the dense code may be so many times as large, because each costs a fixed time."""
-
-Vector = DenseVector | FactorVector | SparseVector
 
 
 def widest_piece(chunk: int) -> int:
@@ -69,11 +67,9 @@ class CommonModel:
         self.spans = [slice(slice_of(each[0]).start, slice_of(each[-1]).stop) for each in chunks]
 
     def piece_at(self, position: int) -> int:
-        """Return the piece that has the value at this `position`."""
         return bisect_right(self.spans, position, key=lambda span: span.start) - 1
 
     def size(self, piece: int) -> int:
-        """Return the number of parameters in the model piece `piece`."""
         span = self.spans[piece]
         return int(span.stop - span.start)
 
@@ -93,11 +89,9 @@ class CommonModel:
             self.pieces.append(np.rint(values / UNIT).astype(kind))
 
     def clear(self) -> None:
-        """Set all values to 0."""
         self.set_pieces([np.zeros(self.size(piece), np.int32) for piece in range(len(self.spans))])
 
     def set_pieces(self, pieces: list[Array]) -> None:
-        """Replace the model by these arrays of integers."""
         self.pieces = pieces
         self._room.clear()
 
@@ -117,16 +111,12 @@ class CommonModel:
 
     def add_to_parameters(self, piece: int, update: Vector, factor: float) -> None:
         """Add `factor` times an update to the worker's own parameters, and not to this model."""
-        span = self.spans[piece]
-        if isinstance(update, DenseVector):
-            own = self._before_change(piece, [(update, factor)])
-            update.add_to(own, factor, self.run or run_here)
-        elif isinstance(update, FactorVector):
-            update.add_to(self._before_change(piece), factor, self.run or run_here)
-        else:
+        if isinstance(update, SparseVector):
             values = np.multiply(update.integers, factor, dtype=self._slots.array.dtype)
-            self._slots.add_sparse(update.positions + span.start, values)
+            self._slots.add_sparse(update.positions + self.spans[piece].start, values)
             return
+        change = [(update, factor)] if isinstance(update, DenseVector) else ()
+        update.add_to(self._before_change(piece, change), factor, self.run or run_here)
         self._slots.instrument.on_dense(self.chunks[piece], update, factor)
 
     def receive(
@@ -194,24 +184,19 @@ class CommonModel:
 
     def changes(self, piece: int) -> Changes:
         """Return the worker's parameters minus the common model, for one piece."""
-        if self.run is None:
-            return Changes.of(*self.difference(piece))
         own = self._slots.array[0, self.spans[piece]]
-        return Changes.between(own, self.pieces[piece], UNIT, self.run)
-
-    def difference(self, piece: int) -> tuple[Array, float]:
-        """Return (local − shared parameters, norm of the shared ones) for a model piece."""
-        own = self._slots.array[0, self.spans[piece]]
+        if self.run is not None:
+            return Changes.between(own, self.pieces[piece], UNIT, self.run)
         difference = np.empty_like(own)
         squared = 0.0
         for start in range(0, own.size, BLOCK):
-            block = slice(start, start + BLOCK)
-            out = difference[block]
-            out[:] = self.pieces[piece][block]
+            span = slice(start, start + BLOCK)
+            out = difference[span]
+            out[:] = self.pieces[piece][span]
             out *= UNIT
             squared += float(np.dot(out, out))
-            np.subtract(own[block], out, out=out)
-        return difference, squared**0.5
+            np.subtract(own[span], out, out=out)
+        return Changes.of(difference, squared**0.5)
 
     def _writable_piece(self, piece: int, integers: Array) -> Array:
         """Return a writable array for a piece, widened to int64 if `integers` would overflow."""

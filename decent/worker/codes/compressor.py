@@ -63,11 +63,11 @@ class Compressed(Sign):
         shapes = self._shapes(values.size, blocks)
         seed = np.array([checksum(values.copy())] if self._takes_generator else [], SEED)
         data = []
-        parts = np.split(values, np.cumsum([*map(math.prod, shapes)]))
-        for number, (shape, part) in enumerate(zip(shapes, parts, strict=False)):
+        arrays = np.split(values, np.cumsum([*map(math.prod, shapes)]))
+        for number, (shape, array) in enumerate(zip(shapes, arrays, strict=False)):
             try:
                 encoded = self.compressor.encode(
-                    part.reshape(shape).copy(), *_generator(seed, number)
+                    array.reshape(shape).copy(), *_generator(seed, number)
                 )
                 data.append(memoryview(encoded).tobytes())
             except Exception as error:
@@ -84,9 +84,9 @@ class Compressed(Sign):
         if payload.size < ends[-1]:
             raise ProtocolError(f"malformed message of the compressor {self.title}")
         seed, lengths, rest = np.split(payload, ends)
-        parts = np.split(rest, np.cumsum(lengths.view(LENGTH), dtype=np.int64))
+        arrays = np.split(rest, np.cumsum(lengths.view(LENGTH), dtype=np.int64))
         decoded = []
-        for number, (shape, data) in enumerate(zip(shapes, parts, strict=True)):
+        for number, (shape, data) in enumerate(zip(shapes, arrays, strict=True)):
             given: Any = shape if self.takes_tensors else size
             try:
                 values = self.compressor.decode(

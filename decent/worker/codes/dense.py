@@ -39,12 +39,10 @@ SAMPLE = 512
 
 
 def groups_in(size: int) -> int:
-    """Return the number of groups in a vector of length `size`."""
     return -(-size // GROUP)
 
 
 def payload_bytes(size: int, bits: int) -> int:
-    """Return the length of the payload for a vector of length `size`."""
     groups = groups_in(size)
     return 4 * (groups + GROUP * math.ceil(groups * bits / 32))
 
@@ -67,7 +65,7 @@ def loops(name: str = "kernels") -> ModuleType:
 
 
 class DenseVector:
-    """A vector of `size` integers in the dense code. `words` has the scales and the codes."""
+    """A `FullVector` of `size` integers. `words` has the scales and the codes."""
 
     def __init__(self, size: int, bits: int, words: Array) -> None:
         self.size = size
@@ -82,7 +80,7 @@ class DenseVector:
         return int(self.scales.view(np.uint32).max())
 
     def scaled(self, factor: float) -> DenseVector:
-        """Return this vector times a `factor` from 0 to 2, rounded. The result has no payload."""
+        """Return a copy with other scales, which has no payload."""
         if factor == 1:
             return self
         result = copy.copy(self)
@@ -91,13 +89,11 @@ class DenseVector:
         return result
 
     def add_to(self, target: Array, factor: float = 1, run: RunLoop = run_here) -> None:
-        """Add `factor` times this vector to `target`. Integers must have room for the sum."""
         _check_sizes(self.size, target.size)
         scales = np.multiply(self.scales, factor, dtype=target.dtype)
         run(loops().add, len(scales), target, self.bits, scales, self.codes)
 
     def part(self, start: int, stop: int, factor: float) -> Array:
-        """Return the values from `start` to `stop`, times `factor`."""
         row = start // (32 * GROUP) * 32  # the first group of a row of words
         values = np.zeros(min(stop, self.size) - row * GROUP, np.float32)
         scales = np.multiply(self.scales[row : groups_in(stop)], factor, dtype=np.float32)
@@ -106,7 +102,6 @@ class DenseVector:
         return values[start - row * GROUP :]
 
     def sample(self, start: int, stride: int, factor: float) -> Array:
-        """Return every `stride`-th value from `start` on, times `factor`."""
         values = np.empty(len(range(start, self.size, stride)), np.float32)
         loops().sample(start, stride, values, self.bits, self.scales, self.codes)
         values *= factor
@@ -152,7 +147,6 @@ class Changes(NamedTuple):
 
     @classmethod
     def of(cls, values: Array, common_norm: float = 0.0, has_zeros: bool = False) -> Changes:
-        """Return the changes with these values, and compute their norm."""
         with np.errstate(over="ignore", invalid="ignore"):
             return cls(values, math.sqrt(np.dot(values, values)), common_norm, has_zeros)
 

@@ -131,6 +131,6 @@ def add(first: int, end: int, integers: Array, floats: Array, one: Product, othe
         whole = integers[start : start + 4 * columns]
         for k in range(len(whole)):
             whole[k] += kind(np.rint(p[k] * to_integer)) + kind(np.rint(q[k] * other_to_integer))
-        part = floats[start : start + 4 * columns]
-        for k in range(len(part)):
-            part[k] += p[k] * to_float + q[k] * other_to_float
+        section = floats[start : start + 4 * columns]
+        for k in range(len(section)):
+            section[k] += p[k] * to_float + q[k] * other_to_float

@@ -1,8 +1,7 @@
 """The code for slow links: two thin factors for each weight matrix.
 
 The change of a matrix over a few steps is close to a low rank (Vogels, Karimireddy & Jaggi,
-"PowerSGD", NeurIPS 2019). A *block* is the part of a tensor that lies in one piece of the model.
-Its values become
+"PowerSGD", NeurIPS 2019). The values of each block (see `tensors`) become
 
     round(s · Lᵀ·diag(w)·R)
 
@@ -73,7 +72,7 @@ class Factors(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class FactorVector:
-    """A vector of integers that is `multiple` times the products of its `blocks`' factors."""
+    """A `FullVector` that is `multiple` times the products of its `blocks`' factors."""
 
     blocks: Sequence[Block]
     factors: Sequence[Factors]
@@ -83,11 +82,9 @@ class FactorVector:
 
     @property
     def largest(self) -> int:
-        """A bound of the integers' magnitudes."""
         return math.ceil(1.001 * self.bound * self.multiple) + 1
 
     def scaled(self, factor: float) -> FactorVector:
-        """Return this vector times a `factor` from 0 to 2, rounded."""
         return replace(self, multiple=self.multiple * factor)
 
     def product(self, block: int, multiple: float, factor: float) -> tuple[object, ...]:
@@ -97,15 +94,13 @@ class FactorVector:
         return *arrays, np.float32(scale * multiple), np.float32(scale * factor)
 
     def add_to(self, target: Array, factor: float = 1, run: RunLoop = run_here) -> None:
-        """Add `factor` times this vector to `target`. Integers must have room for the sum."""
         if target.dtype == np.float32:
             add(NO_INTEGERS, target, (self, 0.0, factor), run=run)
         else:
             add(target, NO_FLOATS, (self, factor, 0.0), run=run)
 
     def part(self, start: int, stop: int, factor: float) -> Array:
-        """Return the values from `start` to `stop`, times `factor`."""
-        parts = []
+        values = []
         for number, block in enumerate(self.blocks):
             first = max(0, (start - block.start) // block.columns)
             end = min(block.rows, -((block.start - stop) // block.columns))
@@ -114,18 +109,18 @@ class FactorVector:
                 product = self.product(number, 1.0, 0.0)
                 kernels().add(first, end, integers, NO_FLOATS, product, _no_product(block))
                 at = block.start + first * block.columns
-                parts.append(integers[max(0, start - at) : stop - at])
-        return np.multiply(np.concatenate(parts), factor, dtype=np.float32)
+                values.append(integers[max(0, start - at) : stop - at])
+        return np.multiply(np.concatenate(values), factor, dtype=np.float32)
 
     def sample(self, start: int, stride: int, factor: float) -> Array:
-        """Return every `stride`-th value from `start` on, times `factor`, without its rounding."""
-        parts = []
+        """Return the sample without its rounding to integers."""
+        values = []
         for block, (scale, weights, left, right) in zip(self.blocks, self.factors, strict=True):
             first = max(start - block.start, (start - block.start) % stride)
             rows, columns = np.divmod(np.arange(first, block.size, stride), block.columns)
             scales = weights * np.float32(scale * self.multiple * factor)
-            parts.append(scales @ (left.take(rows, 1).astype(np.int16) * right.take(columns, 1)))
-        return np.concatenate(parts)
+            values.append(scales @ (left.take(rows, 1).astype(np.int16) * right.take(columns, 1)))
+        return np.concatenate(values)
 
 
 Term = tuple[FactorVector, float, float]
@@ -156,7 +151,7 @@ def _add_to_rows(
 
 
 def _iterate_on_rows(first: int, end: int, matrix: Array, basis: Array, left: Array) -> Array:
-    """Fill in the part of `left` for these rows, and return their term of the right factor."""
+    """Fill in these rows' columns of `left`, and return their term of the right factor."""
     right: Array = kernels().zeros(*basis.shape)
     kernels().iterate(first, end, matrix, basis, left, right)
     return right

@@ -18,7 +18,6 @@ from decent.worker.wire.messages import GROUP
 
 
 def read_only(kind: Any) -> Any:
-    """Return numba's type of a contiguous vector that is only read."""
     return numba.types.Array(kind, 1, "C", readonly=True)
 
 
@@ -78,7 +77,7 @@ def subtract(
     """
     squared = 0.0
     for group in range(first, end):
-        part = own[group * GROUP : (group + 1) * GROUP]
+        section = own[group * GROUP : (group + 1) * GROUP]
         integers = common[group * GROUP :]
         differences = out[group * GROUP :]
         row = signs[group // 32 * GROUP :]
@@ -87,13 +86,13 @@ def subtract(
         squares = np.float32(0)
         common_squares = np.float32(0)
         zeros = np.float32(0)
-        for k in range(len(part)):
+        for k in range(len(section)):
             value = np.float32(integers[k]) * unit
-            difference = part[k] - value
+            difference = section[k] - value
             magnitudes += abs(difference)
             squares += difference * difference
             common_squares += value * value
-            zeros += np.float32(abs(part[k]) + abs(value) == 0)
+            zeros += np.float32(abs(section[k]) + abs(value) == 0)
             differences[k] = difference
             row[k] |= is_negative if difference < 0 else np.int32(0)
         sums[0, group] = magnitudes
@@ -122,20 +121,20 @@ def encode_two_bits(
     """Fill `scales`, and the zeroed `codes`. Return ‖values‖² − ‖error‖²."""
     removed = 0.0
     for group in range(first, end):
-        part = values[group * GROUP : (group + 1) * GROUP]
+        section = values[group * GROUP : (group + 1) * GROUP]
         row = codes[group // 16 * GROUP :]
         is_negative = np.int32(1 << (group % 16 * 2))
         is_zero = np.int32(2 * is_negative)
         total = np.float32(0)
         squares = np.float32(0)
-        for k in range(len(part)):
-            total += abs(part[k])
-            squares += part[k] * part[k]
+        for k in range(len(section)):
+            total += abs(section[k])
+            squares += section[k] * section[k]
         scales[group] = min(squares / (total * unit), 2**31 - 1) if total else 0
         half = np.float32(scales[group] * unit / 2)
         beyond = np.float32(0)
-        for k in range(len(part)):
-            value = part[k]
+        for k in range(len(section)):
+            value = section[k]
             excess = abs(value) - half
             sign = is_negative if value < 0 else np.int32(0)
             row[k] |= sign if excess > 0 else is_zero
@@ -151,18 +150,18 @@ def add(first: int, end: int, target: Array, bits: int, scales: Array, codes: Ar
     """Add the vector with these `scales` and `codes` to `target`. Return 0."""
     kind = target.dtype.type  # numba would compute in 64 bits, with half as many values at once
     for group in range(first, end):
-        part = target[group * GROUP : (group + 1) * GROUP]
+        section = target[group * GROUP : (group + 1) * GROUP]
         row = codes[group * bits // 32 * GROUP :]
         is_negative = np.int32(1 << (group * bits % 32))
         is_zero = np.int32(2 * is_negative)
         scale = scales[group]
         if bits == 1:
-            for k in range(len(part)):
-                part[k] += kind(-scale) if np.int32(row[k] & is_negative) else scale
+            for k in range(len(section)):
+                section[k] += kind(-scale) if np.int32(row[k] & is_negative) else scale
         else:
-            for k in range(len(part)):
+            for k in range(len(section)):
                 value = kind(-scale) if np.int32(row[k] & is_negative) else scale
-                part[k] += kind(0) if np.int32(row[k] & is_zero) else value
+                section[k] += kind(0) if np.int32(row[k] & is_zero) else value
     return 0.0
 
 
@@ -180,11 +179,11 @@ def receive(
     held_bits, held_scales, held_codes, held_factor = held
     unit = np.float32(factor)
     for group in range(first, end):
-        part = own[group * GROUP : (group + 1) * GROUP]
+        section = own[group * GROUP : (group + 1) * GROUP]
         integers = common[group * GROUP :]
         copy = earlier[group * GROUP : (group + 1) * GROUP]
         for k in range(len(copy)):
-            copy[k] = part[k]
+            copy[k] = section[k]
         row = codes[group * bits // 32 * GROUP :]
         is_negative = np.int32(1 << (group * bits % 32))
         is_zero = np.int32(2 * is_negative * (bits - 1))
@@ -195,19 +194,19 @@ def receive(
         held_scale = np.float32(held_scales[group]) * np.float32(held_factor)
         if bits == held_bits == 1:
             step = np.float32(scale) * unit
-            for k in range(len(part)):
+            for k in range(len(section)):
                 is_down = np.int32(row[k] & is_negative)
                 value = -held_scale if np.int32(held_row[k] & is_negative) else held_scale
                 integers[k] += np.int32(-scale) if is_down else scale
-                part[k] = part[k] + (-step if is_down else step) + value
+                section[k] = section[k] + (-step if is_down else step) + value
             continue
-        for k in range(len(part)):
+        for k in range(len(section)):
             integer = np.int32(-scale) if np.int32(row[k] & is_negative) else scale
             integer = np.int32(0) if np.int32(row[k] & is_zero) else integer
             value = -held_scale if np.int32(held_row[k] & is_held_negative) else held_scale
             value = np.float32(0) if np.int32(held_row[k] & is_held_zero) else value
             integers[k] += integer
-            part[k] = part[k] + np.float32(integer) * unit + value
+            section[k] = section[k] + np.float32(integer) * unit + value
     return 0.0
 
 
@@ -245,21 +244,21 @@ def repeat(
     for position in range(start - start % GROUP, start + len(model), GROUP):
         number, group = divmod(position // GROUP, groups)
         skipped = max(0, start - position)
-        part = model[position + skipped - start : position + GROUP - start]
+        section = model[position + skipped - start : position + GROUP - start]
         target = copy[position + skipped - start :]
         first = number * chunk
         if counts[number] == 2 and kept[first] == kept[first + stride] == 1 and len(copy):
-            # the usual round with one peer: its update, and the own part that was given up
+            # the usual round with one peer: its update, and the own one that was given up
             signs = first + 1 + groups + group // 32 * GROUP + skipped
             row = kept[signs:]
             next_row = kept[signs + stride :]
             scale = np.int32(kept[first + 1 + group]).view(np.float32)
             next_scale = np.int32(kept[first + stride + 1 + group]).view(np.float32)
             is_negative = np.int32(1 << (group % 32))
-            for k in range(len(part)):
-                value = part[k] + (-scale if np.int32(row[k] & is_negative) else scale)
+            for k in range(len(section)):
+                value = section[k] + (-scale if np.int32(row[k] & is_negative) else scale)
                 value += -next_scale if np.int32(next_row[k] & is_negative) else next_scale
-                part[k] = value
+                section[k] = value
                 target[k] = value
             continue
         for index in range(counts[number]):
@@ -269,10 +268,10 @@ def repeat(
             row = kept[entry + 1 + groups + group * bits // 32 * GROUP + skipped :]
             is_negative = np.int32(1 << (group * bits % 32))
             is_zero = np.int32(2 * is_negative * (bits - 1))
-            for k in range(len(part)):
+            for k in range(len(section)):
                 value = -scale if np.int32(row[k] & is_negative) else scale
-                value = part[k] + (np.float32(0) if np.int32(row[k] & is_zero) else value)
-                part[k] = value
+                value = section[k] + (np.float32(0) if np.int32(row[k] & is_zero) else value)
+                section[k] = value
                 if len(copy):
                     target[k] = value
 

@@ -42,7 +42,7 @@ class MeanEncoding:
         return []
 
     def encode(self, values: Array, span: slice, agreed: int) -> EncodedChunk | None:
-        """Compress the slice `span` of an all-reduce. Return None if it must be sent raw.
+        """Compress the chunk `span` of an all-reduce. Return None if it must be sent raw.
 
         `agreed` is the checksum of the reference that all workers have, or 0.
         """

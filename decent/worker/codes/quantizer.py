@@ -1,13 +1,12 @@
 """Numbers as integers of a few bits, with one scale for each block. Uses torch if it is loaded."""
 
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 
 from decent.worker.pairs.halves import as_tensor
+from decent.worker.slots import Array
 
-Array = np.ndarray[Any, Any]
 SMALLEST_SCALE = float(np.finfo(np.float32).tiny)
 
 
@@ -19,7 +18,6 @@ class Quantizer:
     bits: int = 8
 
     def nbytes(self, size: int) -> int:
-        """Return the number of bytes for `size` values."""
         return 4 * -(-size // self.block) + -(-size * self.bits // 8)
 
     def encode(self, values: Array) -> Array:
@@ -42,7 +40,6 @@ class Quantizer:
         return np.concatenate([scales.view(np.uint8), packed])
 
     def decode(self, payload: Array, size: int) -> Array:
-        """Return the values, float32."""
         scales, packed = np.split(payload, [4 * -(-size // self.block)])
         if self.bits < 8:
             each = np.unpackbits(packed, count=size * self.bits).reshape(size, self.bits)

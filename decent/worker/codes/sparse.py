@@ -11,11 +11,11 @@ bits, one plane after another. With 3 % of the values, that takes about 8 bits f
 """
 
 from collections.abc import Sequence
-from typing import NamedTuple
 
 import numpy as np
 
 from decent.errors import ProtocolError
+from decent.worker.codes.vectors import Coded, SparseVector
 from decent.worker.slots import Array
 from decent.worker.wire.messages import MAX_LAYERS, Layer
 
@@ -26,35 +26,12 @@ BITS = SHARES * (np.log2(1 / SHARES) + 2.9 + 1.2 * SHARES)
 """the bits per element needed to send each fraction in `SHARES` of a Gaussian vector"""
 
 
-class SparseVector(NamedTuple):
-    """A vector that has the `integers` at ascending `positions`, and zeros elsewhere."""
-
-    positions: Array
-    integers: Array
-
-    def scaled(self, factor: float) -> SparseVector:
-        """Return this vector times `factor`, rounded."""
-        return SparseVector(self.positions, np.rint(self.integers * factor).astype(np.int64))
-
-    def add_to(self, target: Array, factor: float) -> None:
-        """Add `factor` times this vector to the floats `target`."""
-        target[self.positions] += self.integers * factor
-
-
-class EncodedVector(NamedTuple):
-    """A sparse `vector` and its wire form: the magnitude levels `layers`, and the `payload`."""
-
-    vector: SparseVector
-    layers: tuple[Layer, ...]
-    payload: Array
-
-
 def density_for_bits(bits: float) -> float:
     """Return the fraction of a vector's values that fits into a budget of `bits` per element."""
     return float(np.interp(bits, BITS, SHARES))
 
 
-def encode(values: Array, share: float, unit: float) -> EncodedVector | None:
+def encode(values: Array, share: float, unit: float) -> Coded[SparseVector] | None:
     """Encode about the largest fraction `share` of the finite `values`, in multiples of `unit`.
     Return None if all are smaller than `unit`."""
     magnitudes = np.abs(values)
@@ -90,18 +67,7 @@ def encode(values: Array, share: float, unit: float) -> EncodedVector | None:
         magnitudes = magnitudes[chosen]
     negative = selected < 0
     payload = np.packbits(np.concatenate([*bits, negative.view(np.uint8)]))
-    return EncodedVector(
-        _assemble_vector(members, layers, negative.view(np.uint8)), tuple(layers), payload
-    )
-
-
-def encode_within(values: Array, share: float, unit: float, limit: int) -> EncodedVector | None:
-    """Encode the largest `values`, halving `share` until the payload fits into `limit` bytes."""
-    encoded = encode(values, share, unit)
-    while encoded is not None and encoded.payload.nbytes > limit:
-        share /= 2
-        encoded = encode(values, share, unit)
-    return encoded
+    return Coded(tuple(layers), payload, _assemble_vector(members, layers, negative.view(np.uint8)))
 
 
 def decode(layers: Sequence[Layer], payload: Array, size: int) -> SparseVector:

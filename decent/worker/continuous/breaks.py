@@ -45,9 +45,10 @@ class PeerOutages:
         """a version vector: how often each worker has gone on without a peer, in this history"""
         self.yields = 0
         """how often this worker has given up its history"""
+        self.caught_up_s = -math.inf
+        """when it has last caught up with another"""
 
     def begin(self, peer: Peer, status: m.Status | None, rate: float | None) -> None:
-        """Note that a peer counts as dead."""
         self._lost.add(peer.id)
         if status is not None:
             self._breaks[peer.id] = PeerOutage(peer, status, self._context.now_s, rate)
@@ -82,7 +83,6 @@ class PeerOutages:
             self.forks[me] = self._own_forks
 
     def on_status(self, status: m.Status) -> None:
-        """End a peer's outage, because its status has arrived."""
         self._breaks.pop(status.src, None)
         self._lost.discard(status.src)
 

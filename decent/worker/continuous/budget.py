@@ -6,8 +6,10 @@ from typing import NamedTuple
 
 from decent.worker.codes import dense, sparse
 from decent.worker.codes.coder import bits_of_factors
+from decent.worker.codes.common import WIDER
 from decent.worker.continuous.replica import PeerState, Replica
 from decent.worker.costs import WorkCosts
+from decent.worker.wire.frames import largest_payload
 
 MOST_BITS = 2.0
 """the maximum bits per parameter in one round. That sends half of the values, and leaves a tenth of
@@ -73,14 +75,15 @@ def plan_dense_round(
 
 
 class SendBudget:
-    """A worker's bandwidth and CPU budget for updates. A payload has at most `limit` bytes."""
+    """A worker's bandwidth and CPU budget for updates."""
 
-    def __init__(
-        self, replica: Replica, limit: int, is_training_paused: Callable[[], bool]
-    ) -> None:
+    def __init__(self, replica: Replica, is_training_paused: Callable[[], bool]) -> None:
+        self.limit = largest_payload(replica.context.limits.chunk, replica.slots.array.dtype)
+        """the most bytes in a sparse payload"""
+        if replica.has_dense_code:
+            self.limit *= WIDER
         self._replica = replica
         self._context = replica.context
-        self._limit = limit
         self._is_training_paused = is_training_paused
         self._effort = 1.0  # the share of the usual processor time that a round gets here
 
@@ -175,8 +178,7 @@ class SendBudget:
             self._context.stats.processor_bound_rounds += link_s <= work_s
 
     def bytes_per_second(self, round_s: float) -> float:
-        """Return the bytes per second that each peer is sent. The slowest link decides, because all
-        peers need the same updates."""
+        """Return the rate to each peer. The slowest link decides, as all need the same updates."""
         values = self._replica.slots.values
         receivers = self._replica.live_peers
 
@@ -197,14 +199,13 @@ class SendBudget:
     def broadcast_density(self, rate: float, round_s: float, size: int) -> float:
         """Return the fraction of a piece's `size` values that one round can send to all peers."""
         bits = self._target_link_utilisation * 8 * rate * round_s / self._replica.slots.values
-        bits = min(bits, FILL * 8 * self._limit / size)
+        bits = min(bits, FILL * 8 * self.limit / size)
         return self._affordable_share(bits, round_s, 1 + len(self._replica.live_peers))
 
-    def block_density(self, rate: float, round_s: float, values: float) -> float:
+    def stripe_density(self, rate: float, round_s: float, values: float) -> float:
         """Return the fraction of `values` parameters that fits one link for half of `round_s`."""
-        return self._affordable_share(
-            self._target_link_utilisation * 8 * rate * round_s / 2 / values, round_s, 3
-        )
+        bits = self._target_link_utilisation * 8 * rate * round_s / 2 / values
+        return self._affordable_share(bits, round_s, 3)
 
     @property
     def _target_link_utilisation(self) -> float:

@@ -66,6 +66,8 @@ class DriftCorrection:
     """Decides in which rounds drift is corrected."""
 
     def __init__(self) -> None:
+        self.data_differ = False
+        """whether the workers are known to have different data"""
         self.is_wanted = False
         self.is_detected = False
         """whether it becomes wanted once the updates oppose each other"""
@@ -79,14 +81,9 @@ class DriftCorrection:
         return self._corrected_rounds > 0
 
     @property
-    def has_short_steps(self) -> bool:
-        """True if all unsent steps were made with the learning rate reduced by `LR_FACTOR`."""
-        return self._corrected_rounds > LOST_ROUNDS
-
-    @property
     def update_scale(self) -> float:
-        """The factor that scales updates up, to compensate for the reduced learning rate."""
-        return 1 / LR_FACTOR if self.has_short_steps else 1.0
+        """The factor that makes up for `LR_FACTOR`, once all unsent steps were made with that."""
+        return 1 / LR_FACTOR if self._corrected_rounds > LOST_ROUNDS else 1.0
 
     def on_round(self, delay: float, opposition: float, done: float) -> None:
         """Decide whether the next round corrects drift. Updates are `delay` steps stale.
@@ -104,7 +101,6 @@ class DriftCorrection:
             self.stop()
 
     def stop(self) -> None:
-        """Do not correct drift in the next round."""
         self._corrected_rounds = 0
 
 
@@ -132,7 +128,7 @@ def next_error_feedback(
 ) -> tuple[ErrorFeedback, Array | float]:
     """Return the error-feedback buffer after `step`, and the changes that are clipped away.
 
-    `difference` has the unsent changes. It loses what is cut off, and becomes a part of the result.
+    `difference` has the unsent changes. It loses what is cut off, and is kept in the result.
     Training makes `lag` further steps before its model follows. A site makes a step only in the
     share `pace` of those that are counted.
     """

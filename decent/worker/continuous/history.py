@@ -3,7 +3,8 @@
 Each worker numbers its updates. The others apply them in that order, and say in their status how
 many they have of each worker. Every worker keeps the updates of all workers until each living
 peer has them. So an update that has reached one survivor reaches all: a worker that lacks it
-for too long asks a peer that has it.
+for too long asks a peer that has it. That repairs lost messages, the last updates of a dead worker,
+and a cut link between two workers.
 """
 
 import math
@@ -73,7 +74,7 @@ class UpdatesFromWorker:
 
 
 class UpdateHistory:
-    """The log of sparse updates applied to the common model since its version `mark`.
+    """The log of the updates applied to the common model since its version `mark`.
 
     `root` is 0 without a model. The latest updates are kept, in at most `room` bytes.
     """
@@ -87,7 +88,6 @@ class UpdateHistory:
 
     @classmethod
     def beginning_at(cls, root: int, generation: int, workers: int, room: int) -> UpdateHistory:
-        """Return a history without any update."""
         return cls(m.Mark(root, generation, (0,) * workers, (0,) * workers), room)
 
     @property
@@ -97,7 +97,6 @@ class UpdateHistory:
 
     @property
     def evicted_counts(self) -> tuple[int, ...]:
-        """How many updates of each worker were dropped from the retransmission buffer."""
         return tuple(origin.evicted_count for origin in self.origins)
 
     @property
@@ -117,7 +116,6 @@ class UpdateHistory:
         return True
 
     def next_in_order(self) -> StoredUpdate | None:
-        """Return a buffered update that is next in its sender's sequence, or None."""
         for origin in self.origins:
             if origin.early and origin.count + 1 in origin.early:
                 return origin.early[origin.count + 1]
@@ -152,7 +150,6 @@ class UpdateHistory:
             yield origin.kept[number - origin.evicted_count - 1]
 
     def evict_acknowledged(self, counts_of_peers: Iterable[tuple[int, ...]]) -> None:
-        """Forget the updates that all peers have."""
         for origin, *counts in zip(self.origins, *counts_of_peers, strict=True):
             everywhere = min(counts, default=origin.count)
             while origin.kept and origin.evicted_count < everywhere:
@@ -179,7 +176,6 @@ class UpdateHistory:
 
     @classmethod
     def restored(cls, state: Mapping[str, Any], room: int) -> UpdateHistory:
-        """Return the history of a checkpoint."""
         history = cls(msgspec.convert(state["mark"], m.Mark), room)
         for content, payload in state["kept"]:
             history._keep_for_retransmission(

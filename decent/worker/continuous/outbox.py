@@ -1,33 +1,61 @@
-"""Send model updates to peers, and track how long they keep the uplink busy."""
+"""Encode updates and send them to peers, and track how long they keep the uplink busy."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 
-from decent.worker.codes.coder import Coded
-from decent.worker.codes.common import UNIT, WIDER
-from decent.worker.codes.sparse import EncodedVector
-from decent.worker.continuous.blocks import Stripe
+from decent.worker.codes import sparse
+from decent.worker.codes.common import LARGEST, UNIT
+from decent.worker.codes.dense import Changes, DenseVector
+from decent.worker.codes.vectors import Coded, SparseVector, Vector
+from decent.worker.continuous.budget import SendBudget
 from decent.worker.continuous.history import StoredUpdate
 from decent.worker.continuous.replica import Replica
+from decent.worker.continuous.stripes import Stripe
+from decent.worker.deferred import Action
 from decent.worker.slots import Array
+from decent.worker.step_wait import StepWait
 from decent.worker.wire import messages as m
-from decent.worker.wire.frames import largest_payload
+
+GRACE_S = 0.5
+"""no update is sent while a peer lacks one for two rounds, two round trips and this time"""
+
+
+@dataclass
+class SendRound:
+    """One pass that sends an update for each model piece, begun after `steps` local steps."""
+
+    steps: int
+    seconds: float
+    began_s: float
+    length: int  # local steps since the round before
+    collectors: list[int]  # none if it goes straight to all peers
+    bits: int = 0  # for each value in the dense code; 0 in a sparse round
+    factor_bits: float = 0.0  # for each value, in a round in factors
+    piece: int = 0
+    share: float = 1.0  # of the values that it sends, or that the sparse code would in its bits
+    found: float = 0.0  # the squared norm of the changes from which it has sent
+    left: float = 0.0  # the squared norm of what it has not sent
+    norm: float = 0.0  # the squared norm of the common model
+
+    @property
+    def interval(self) -> float:
+        """The local steps from one update of a value to the next, in rounds like this one."""
+        return self.length / self.share
 
 
 class Outbox:
-    """Sends one worker's updates to its peers, and tracks when the uplink is free again.
+    """Encodes one worker's updates and sends them, and tracks when the uplink is free again.
 
-    A `rate` is in bytes per second for each peer. A `weight` is the factor that the worker's own
+    Encoding may be slow, so it holds no lock: it returns the action that sends, or else None. A
+    `rate` is in bytes per second for each peer. A `weight` is the factor that the worker's own
     changes have in what it sends.
     """
 
-    def __init__(self, replica: Replica) -> None:
-        self.limit = largest_payload(replica.context.limits.chunk, replica.slots.array.dtype)
-        """the most bytes in a sparse payload"""
-        if replica.has_dense_code:
-            self.limit *= WIDER
+    def __init__(self, replica: Replica, budget: SendBudget, wait: StepWait) -> None:
         self.free_s = -math.inf
         """when the links will have carried the latest message"""
         self.sent_s: dict[tuple[int, int], float] = {}
@@ -36,76 +64,151 @@ class Outbox:
         """if not, a round's updates leave at once, and only its first measures the links"""
         self._replica = replica
         self._context = replica.context
+        self._budget = budget
+        self._wait = wait
 
-    def send_update(
-        self, piece: int, encoded: Coded | EncodedVector, weight: float, rate: float
-    ) -> None:
-        """Add changes of this worker to the common model, here and at all peers."""
-        entry = self._next_entry(piece, encoded.layers, encoded.payload)
-        self._replica.apply(entry, encoded.vector, weight)
-        self._send_to_all(entry, rate)
+    @property
+    def hurried_bits(self) -> int:
+        return 2 if self._wait.has_spare_time else 1
 
-    def send_sum(self, block: Stripe, encoded: EncodedVector, rate: float) -> None:
-        """Add a block's aggregated updates to the common model, here and at all peers."""
-        entry = self._next_entry(self._replica.blocks.id_of(block), encoded.layers, encoded.payload)
-        self._replica.apply(entry, self._replica.blocks.to_piece_indices(block, encoded.vector))
-        self._send_to_all(entry, rate)
+    def encode_dense(self, round: SendRound, changes: Changes, weight: float) -> Action | None:
+        """Encode all `changes` in signs or factors, if these are to be used.
 
-    def send_to_collectors(
+        The error is not written out, which saves a pass over memory.
+        """
+        if not (round.bits or round.factor_bits):
+            return None
+        replica = self._replica
+        rate = self._budget.bytes_per_second(round.seconds)
+        link_bits = 8 * rate * round.seconds / replica.slots.values  # may have fallen in this round
+        if round.bits and link_bits < 1 / 2 and self.is_paced:
+            return None
+        unit = UNIT / weight
+        bits = round.bits or min(round.factor_bits, link_bits)
+        coded = replica.coder.encode(round.piece, changes, bits, unit)
+        if coded is None:
+            return None
+        error = math.sqrt(coded.left) * changes.norm
+
+        def send() -> None:
+            replica.screen.note_dense_error(round.piece, changes.values, coded.vector, unit, error)
+            round.left += error**2
+            if isinstance(coded.vector, DenseVector):  # factors send some of every value
+                round.share = sparse.density_for_bits(coded.vector.bits)
+            if round.piece in replica.own.aside:  # then what is sent has to leave its buffer
+                replica.own.return_sent(round.piece, coded.vector, unit)
+            self._broadcast(round.piece, coded, rate, weight)
+            if round.factor_bits:
+                self._context.stats.count_factors(changes.values.size, coded.payload.nbytes)
+            done = replica.common.spans[round.piece].stop / replica.slots.values
+            affordable_s = round.began_s + done * self._budget.work_s(round.factor_bits)
+            if self.is_paced:
+                self.free_s = max(self.free_s, affordable_s)
+
+        return send
+
+    def encode_sparse(
+        self, round: SendRound, difference: Array, weight: float, sends_sums: bool
+    ) -> Action | None:
+        """Take the largest values out of `difference`, for all peers or for the collectors."""
+        rate = self._budget.bytes_per_second(round.seconds)
+        if round.collectors:
+            return self._encode_proposals(round, difference, weight, rate)
+        round.share = self.broadcast_share(rate, round.seconds, difference.size, sends_sums)
+        coded = self._take_largest(difference, round.share, UNIT / weight)
+        return coded and partial(self._broadcast, round.piece, coded, rate, weight)
+
+    def broadcast_share(self, rate: float, round_s: float, size: int, sends_sums: bool) -> float:
+        """Return the share of a piece's `size` values that a sparse round can send to all."""
+        if not self.is_paced:
+            return sparse.density_for_bits(self.hurried_bits)
+        if sends_sums:  # which need the other half
+            rate /= 2
+        return self._budget.broadcast_density(rate, round_s, size)
+
+    def _take_largest(self, values: Array, share: float, unit: float) -> Coded[SparseVector] | None:
+        coded = self._replica.coder.encode_largest(values, share, unit, self._budget.limit)
+        if coded is not None:
+            coded.vector.add_to(values, -unit)
+        return coded
+
+    def _encode_proposals(
+        self, round: SendRound, difference: Array, weight: float, rate: float
+    ) -> Action | None:
+        stripes = self._replica.stripes
+        for_each = self._replica.slots.values / len(round.collectors)
+        round.share = self._budget.stripe_density(rate, round.seconds, for_each)
+        proposals = {}
+        for stripe in stripes.of_piece(round.piece):
+            values = difference[stripe.offset :: stripes.per_piece]
+            if coded := self._take_largest(values, round.share, UNIT / weight):
+                proposals[stripe] = coded
+        return partial(self._propose, round, proposals, weight, rate) if proposals else None
+
+    def _propose(
         self,
-        proposals: Mapping[Stripe, EncodedVector],
-        collectors: Sequence[int],
+        round: SendRound,
+        proposals: Mapping[Stripe, Coded[SparseVector]],
         weight: float,
         rate: float,
     ) -> None:
-        """Send this worker's changes in each block to the worker that aggregates that block."""
+        """Send this worker's changes in each stripe to its collector, and remember them."""
         replica = self._replica
         context = self._context
+        stripes = replica.stripes
         nbytes = 0
-        for block, encoded in proposals.items():
-            collector = replica.blocks.collector(block, collectors)
+        for stripe, coded in proposals.items():
+            collector = stripes.collector(stripe, round.collectors)
             if collector == context.me:
-                replica.accumulate_block_update(context.me, block, encoded.vector)
+                replica.collect(context.me, stripe, coded.vector)
                 continue
             context.stats.proposals += 1
             context.send(
                 collector,
                 m.Proposal,
-                encoded.payload,
+                coded.payload,
                 root=replica.history.root,
                 seq=context.stats.proposals,
-                block=replica.blocks.id_of(block),
-                layers=encoded.layers,
+                block=stripes.id_of(stripe),
+                layers=coded.layers,
             )
-            nbytes += encoded.payload.nbytes
-        self._reserve_uplink_time(nbytes, nbytes / (len(collectors) - 1) / rate)
-        self._record_sent_changes(proposals, weight)
+            nbytes += coded.payload.nbytes
+        self._reserve_uplink_time(nbytes, nbytes / (len(round.collectors) - 1) / rate)
 
-    def _record_sent_changes(
-        self, proposals: Mapping[Stripe, EncodedVector], weight: float
-    ) -> None:
-        replica = self._replica
-        vectors = [
-            replica.blocks.to_piece_indices(block, each.vector) for block, each in proposals.items()
-        ]
+        vectors = [stripes.to_piece_indices(key, each.vector) for key, each in proposals.items()]
         positions = np.concatenate([each.positions for each in vectors])
         values = np.concatenate([each.integers for each in vectors]) * (UNIT / weight)
         order = np.argsort(positions)
-        piece = next(iter(proposals)).piece
-        replica.proposed[piece] = positions[order], values[order].astype(replica.slots.array.dtype)
-        if piece in replica.aside:  # then the parameters have no own changes at all
-            replica.subtract_sent_changes(piece)
+        values = values[order].astype(replica.slots.array.dtype)
+        replica.own.proposed[round.piece] = positions[order], values
+        if round.piece in replica.own.aside:  # then the parameters have no own changes at all
+            replica.own.subtract_proposed(round.piece)
 
-    def _next_entry(self, piece: int, layers: m.Layers | int, payload: Array) -> StoredUpdate:
-        me = self._context.me
-        root = self._replica.history.root
-        own = self._replica.history.origins[me]
-        content = m.Content(root, me, own.count + 1, own.check, piece, layers)
-        return StoredUpdate(content, payload)
+    def send_sum(self, round_s: float) -> None:
+        """Broadcast the largest values of the next stripe's sum, as one of a round's updates."""
+        stripes = self._replica.stripes
+        stripe, total = next(iter(stripes.sums.items()))
+        rate = self._budget.bytes_per_second(round_s)
+        values = sum(each.values.size for each in stripes.sums.values())
+        share = self._budget.stripe_density(rate, round_s, values)
+        np.clip(total.values, -LARGEST, LARGEST, out=total.values)
+        coded = self._replica.coder.encode_largest(total.values, share, UNIT, self._budget.limit)
+        due_s = max(total.due_s + round_s, self._context.now_s + round_s / 2)
+        stripes.subtract(stripe, coded and coded.vector, due_s)
+        if coded is not None:
+            in_piece = coded._replace(vector=stripes.to_piece_indices(stripe, coded.vector))
+            self._broadcast(stripes.id_of(stripe), in_piece, rate)
 
-    def _send_to_all(self, entry: StoredUpdate, rate: float) -> None:
+    def _broadcast[V: Vector](
+        self, piece: int, coded: Coded[V], rate: float, weight: float | None = None
+    ) -> None:
+        """Add an update to the common model, here and at all peers. A sum has no `weight`."""
         context = self._context
-        content, payload = entry
+        history = self._replica.history
+        own = history.origins[context.me]
+        content = m.Content(history.root, context.me, own.count + 1, own.check, piece, coded.layers)
+        payload = coded.payload
+        self._replica.apply(StoredUpdate(content, payload), coded.vector, weight)
         planned_s = min(m.LONGEST_S, payload.nbytes / rate)
         timing = None
         if self.is_paced or not content.piece:
@@ -118,7 +221,7 @@ class Outbox:
             )
         self._reserve_uplink_time(len(receivers) * payload.nbytes, planned_s)
         self.sent_s[content.root, content.number] = context.now_s
-        while len(self.sent_s) > len(self._replica.history.origins[context.me].kept):
+        while len(self.sent_s) > len(own.kept):
             del self.sent_s[next(iter(self.sent_s))]
 
     def _reserve_uplink_time(self, nbytes: int, planned_s: float) -> None:

@@ -19,12 +19,7 @@ from collections.abc import Callable
 
 from decent.worker.continuous.history import BATCH, UpdateHistory, UpdatesFromWorker
 from decent.worker.continuous.replica import PeerState, Replica
-from decent.worker.continuous.transfer import (
-    ModelDownload,
-    ModelSnapshot,
-    Run,
-    message_sized_slices,
-)
+from decent.worker.continuous.transfer import ModelDownload, ModelSnapshot, Run, runs_of
 from decent.worker.means.screening import BEHIND
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
@@ -71,10 +66,9 @@ class Recovery:
     def _runs(self) -> list[Run]:
         slots = self._replica.slots
         limit = largest_payload(slots.chunk, slots.array.dtype)
-        return message_sized_slices(self._replica.common, limit)
+        return runs_of(self._replica.common, limit)
 
     def next_s(self) -> float:
-        """Return the time at which `poll` has to be called next."""
         reading_s = math.inf if self.reading is None else self.reading.next_s()
         ask_at_s = min([origin.ask_at_s for origin in self._replica.history.origins])
         return min(reading_s, self._give_up_s, ask_at_s)
@@ -136,8 +130,8 @@ class Recovery:
         origins = range(replica.workers) if replica.breaks.has_forked(status) else [me]
         self._adopt_history_of(status)
         self.begin_catching_up()
-        replica.held.parts.clear()
-        replica.sums.of_block.clear()
+        replica.own.held.clear()
+        replica.stripes.sums.clear()
         statuses = replica.statuses(same_root=True)
         for worker in origins:
             source = max([status, *statuses], key=lambda each: each.counts[worker])
@@ -195,7 +189,7 @@ class Recovery:
     def _finish_catching_up(self) -> None:
         if self._replica.catches_up and self._replica.complete:
             self._replica.catches_up = False
-            self._replica.caught_up_s = self._context.now_s
+            self._replica.breaks.caught_up_s = self._context.now_s
             # Without a leader, the common model may still lack all that was taken back.
             if self._is_led:
                 self._keeps &= not self._context.staleness.is_behind
@@ -230,7 +224,6 @@ class Recovery:
                 origin.ask_at_s = min(origin.ask_at_s, now_s + self._retry_timeout_s(worker))
 
     def _retry_timeout_s(self, worker: int) -> float:
-        """Return how long to wait for an update of `worker` before requesting it again."""
         other = self._replica.others.get(worker)
         patience_s = self._context.limits.retry_least_s
         if other is not None and other.status is not None and other.peer.state == "alive":
@@ -290,7 +283,6 @@ class Recovery:
         return True
 
     def on_missing(self, missing: m.Missing) -> None:
-        """Send a peer the updates that it asks for."""
         history = self._replica.history
         if missing.root == history.root and missing.origin < self._replica.workers:
             for entry in history.updates_between(missing.origin, missing.first, missing.last):
@@ -300,7 +292,6 @@ class Recovery:
     # the whole model
 
     def on_read(self, read: m.Read) -> None:
-        """Send the requested slice of the common model to a peer that downloads it."""
         replica = self._replica
         if not replica.complete:
             return
@@ -317,7 +308,6 @@ class Recovery:
         snapshot.answer(self._context, read)
 
     def on_values(self, values: m.Values, payload: Array) -> None:
-        """Store a received slice of the model that this worker downloads."""
         replica = self._replica
         reading = self.reading
         mark = values.mark
@@ -397,7 +387,6 @@ class Recovery:
         return True
 
     def _can_continue_download(self, reading: ModelDownload) -> bool:
-        """Return whether the source still has the model that is being read."""
         status = self._replica.others[reading.source.id].status
         if status is None or not status.complete or self._cut_off_from:
             return False

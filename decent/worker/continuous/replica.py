@@ -5,23 +5,24 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 from statistics import median
+from typing import Any
 
+import msgspec
 import numpy as np
 
 from decent.errors import ProtocolError
 from decent.worker.codes.coder import Coder
-from decent.worker.codes.common import UNIT, CommonModel, Vector
-from decent.worker.codes.dense import Changes
-from decent.worker.codes.sparse import SparseVector
+from decent.worker.codes.common import UNIT
 from decent.worker.codes.tensors import Tensors
+from decent.worker.codes.vectors import SparseVector, Vector
 from decent.worker.context import Context
-from decent.worker.continuous.blocks import LEAST_COLLECTORS, BlockSums, ModelBlocks, Stripe
 from decent.worker.continuous.breaks import PeerOutages
 from decent.worker.continuous.drift import DriftCorrection, ErrorFeedback
-from decent.worker.continuous.held import HeldPart, HeldParts
 from decent.worker.continuous.history import StoredUpdate, UpdateHistory, history_capacity_bytes
+from decent.worker.continuous.own import HeldUpdate, OwnChanges
 from decent.worker.continuous.screen import OutlierScreen
 from decent.worker.continuous.step_size import StepSize, sample_stride
+from decent.worker.continuous.stripes import LEAST_COLLECTORS, Stripe, Stripes, StripeSum
 from decent.worker.continuous.uplink import DelayMeter, LinkRate
 from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array, Slots
@@ -56,7 +57,6 @@ class PeerState:
 
     @property
     def round_trip_s(self) -> float:
-        """The round trip of a small message."""
         return self.peer.least_round_trip_s
 
 
@@ -78,12 +78,8 @@ class Replica:
         self.slots = slots
         self.workers = len(peers) + 1
         self.others = {number: PeerState(peer) for number, peer in peers.items()}
-        is_large_model = slots.values >= context.limits.dense_from
-        self.has_dense_code = is_large_model and slots.array.dtype == np.float32
-        self._tensors = tensors
-        self._best_pieces = Pieces.FACTORS if tensors.are_mostly_wide else Pieces.DENSE
-        if not self.has_dense_code:
-            self._best_pieces = Pieces.SPARSE
+        self.coder = Coder(context, slots, tensors)
+        self.has_dense_code = self.coder.has_dense_code
         self.divide_model(self._best_pieces)
         self.history = UpdateHistory.beginning_at(
             0, 0, self.workers, history_capacity_bytes(slots.values)
@@ -91,15 +87,10 @@ class Replica:
         self.breaks = PeerOutages(context, self.workers)
         self.step_size = StepSize(self.workers, slots.values, power)
         self.drift = DriftCorrection()
-        self.is_large = self.workers >= LEAST_COLLECTORS
-        """whether the run has enough workers for collectors"""
-        self.data_differ = False
-        """whether the workers are known to have different data"""
         self.complete = False
         """whether there is a common model, and this worker has all of it"""
         self.catches_up = False
         """whether the common model is on its way to a peer's. The parameters do not follow it"""
-        self.caught_up_s = -math.inf
         self.read_s = -math.inf
         """when a peer has last read from the common model"""
         self.came_late = False
@@ -110,27 +101,30 @@ class Replica:
     def divide_model(self, pieces: Pieces) -> None:
         """Divide the model into pieces, and begin all that is kept by piece."""
         context = self.context
-        run = context.run_loop if self.has_dense_code else None
         self.pieces = pieces
-        self.common = CommonModel(self.slots, run, context.limits.least_pieces if pieces else 0)
-        if pieces == Pieces.FACTORS:
-            self.common.keep_matrices_whole(self._tensors)
-        self.coder = Coder(self.common, self._tensors)
+        least = context.limits.least_pieces if pieces else 0
+        self.common = self.coder.divide(least, keeps_matrices_whole=pieces == Pieces.FACTORS)
         is_site = context.limits.sites is not None
         self.screen = OutlierScreen(context.me, len(self.common.spans), is_site)
-        self.held = HeldParts()
-        self.aside: dict[int, ErrorFeedback] = {}
-        """by piece, changes of this worker that are not in its parameters"""
-        self.blocks = ModelBlocks(self.common, self.workers)
-        self.sums = BlockSums(self.blocks)
-        self.proposed: dict[int, tuple[Array, Array]] = {}
-        """by piece, the positions and values of this worker's latest proposals"""
+        self.own = OwnChanges(self.common, self.slots)
+        self.stripes = Stripes(self.common, self.workers)
+
+    @property
+    def _best_pieces(self) -> Pieces:
+        if self.coder.has_factors:
+            return Pieces.FACTORS
+        return Pieces.DENSE if self.has_dense_code else Pieces.SPARSE
 
     def use_pieces_of(self, root: int) -> None:
         """Take the pieces of the common model with this `root`, before that is loaded."""
         pieces = Pieces(min(self._best_pieces, max(0, root - 1) // ROOTS))
         if pieces != self.pieces:
             self.divide_model(pieces)
+
+    @property
+    def is_large(self) -> bool:
+        """True if the run has enough workers for collectors."""
+        return self.workers >= LEAST_COLLECTORS
 
     @property
     def live_peers(self) -> list[PeerState]:
@@ -155,36 +149,33 @@ class Replica:
         found = [other.status for other in self.live_peers if other.status and not other.is_ignored]
         return [each for each in found if not same_root or each.root == self.history.root]
 
-    def unsent_changes(self, piece: int) -> Changes:
-        """Return a model piece's unsent changes."""
-        changes = self.common.changes(piece)
-        held = self.held.of_piece(piece)
-        if not (held or piece in self.aside or piece in self.proposed):
-            return changes
-        difference = changes.values
-        if piece in self.aside:
-            difference += self.aside[piece].total
-        if piece in self.proposed:
-            positions, values = self.proposed[piece]
-            difference[positions] -= values
-        for part in held:
-            part.vector.add_to(difference, part.factor * UNIT)
-        return Changes.of(difference, changes.common_norm, changes.has_zeros)
+    def stop_counting(self, peer: int) -> None:
+        """Go on without a peer, unless it is a site: nobody goes on without that."""
+        other = self.others.get(peer)
+        is_counted = other is not None and other.status is not None and not other.is_ignored
+        if other and is_counted and self.context.limits.sites is None:
+            other.is_ignored = True
+            self.breaks.begin(other.peer, other.status, other.link.rate)
 
-    def subtract_sent_changes(self, piece: int) -> None:
-        """Subtract from the parameters the changes that were last sent to aggregating workers.
+    def on_proposal(self, other: PeerState, proposal: m.Proposal, payload: Array) -> None:
+        if not self.complete or proposal.root != self.history.root:
+            return
+        try:
+            stripe = self.stripes.find_by_id(proposal.block)
+            vector = self.stripes.decode(stripe, proposal.layers, payload)
+        except ProtocolError as error:
+            self.context.refuse(str(error))
+            return
+        if proposal.seq <= other.proposals.get(stripe, 0):
+            self.context.stats.duplicates += 1
+            return
+        other.proposals[stripe] = proposal.seq
+        self.collect(proposal.src, stripe, vector)
 
-        They stay there for a round, about until the collectors' updates come. Otherwise this worker
-        would make the same steps again, and training would oscillate.
-        """
-        if piece in self.proposed:
-            positions, values = self.proposed.pop(piece)
-            self.slots.add_sparse(positions + self.common.spans[piece].start, -values)
-
-    def accumulate_block_update(self, origin: int, block: Stripe, proposal: SparseVector) -> None:
-        """Accumulate the update that worker `origin` sent for a block that is aggregated here."""
-        self.sums.add(block, proposal, self.context.now_s)
-        positions = proposal.positions + self.blocks.start(block)
+    def collect(self, origin: int, stripe: Stripe, proposal: SparseVector) -> None:
+        """Add the proposal of worker `origin` to the sum of a stripe."""
+        self.stripes.add(stripe, proposal, self.context.now_s)
+        positions = proposal.positions + self.stripes.start(stripe)
         self.step_size.on_update(origin, positions, proposal.integers * UNIT)
 
     def decode(self, content: m.Content, payload: Array) -> Vector:
@@ -192,40 +183,15 @@ class Replica:
         if content.piece < len(self.common.spans):
             return self.coder.decode(content.piece, content.layers, payload)
         if isinstance(content.layers, int):
-            raise ProtocolError("malformed update: this part of the model has no dense code")
-        block = self.blocks.find_by_id(content.piece)
-        return self.blocks.to_piece_indices(
-            block, self.blocks.decode(block, content.layers, payload)
-        )
-
-    def set_aside(self, piece: int, aside: ErrorFeedback | None, cut: Array | float = 0.0) -> None:
-        """Replace the error-feedback buffer of the model piece `piece` with `aside`.
-
-        The old buffer is added back to the parameters, and the new one is subtracted. The
-        changes `cut` are subtracted permanently.
-        """
-        before = self.aside.pop(piece, None)
-        if before is None and aside is None:
-            return
-        values = self.slots.array[0, self.common.spans[piece]] - cut
-        if before is not None:
-            values += before.total
-        if aside is not None:
-            values -= aside.total
-            self.aside[piece] = aside
-        self.slots.assign(self.common.chunks[piece], values)
-
-    def return_sent_changes(self, piece: int, sent: Vector, unit: float) -> None:
-        """Move unit·sent from a piece's error-feedback buffer back to the parameters."""
-        sent.add_to(self.aside[piece].unsent, -unit)
-        self.common.add_to_parameters(piece, sent, unit)
+            raise ProtocolError("malformed update: a stripe of the model has no dense code")
+        stripe = self.stripes.find_by_id(content.piece)
+        vector = self.stripes.decode(stripe, content.layers, payload)
+        return self.stripes.to_piece_indices(stripe, vector)
 
     def begin_history(self, generation: int) -> None:
         """Make this worker's parameters the common model."""
-        self.aside.clear()
-        self.proposed.clear()
-        self.held.parts.clear()
-        self.sums.of_block.clear()
+        self.own.clear()
+        self.stripes.sums.clear()
         self.common.copy_from(self.slots.array[0], self.context.keep_alive)
         checks = np.array([m.checksum(piece) for piece in self.common.pieces], np.uint64)
         root = 1 + (m.checksum(checks) + generation) % ROOTS + self.pieces * ROOTS
@@ -238,7 +204,7 @@ class Replica:
         before = self.history
         self.history = UpdateHistory.beginning_at(0, before.generation, self.workers, before.room)
         self.common.set_pieces([])
-        self.sums.of_block.clear()
+        self.stripes.sums.clear()
         self.complete = False
         self.version += 1
 
@@ -260,13 +226,11 @@ class Replica:
 
     def _piece_of(self, content: m.Content) -> int:
         is_collected = content.piece >= len(self.common.spans)
-        return self.blocks.find_by_id(content.piece).piece if is_collected else content.piece
+        return self.stripes.find_by_id(content.piece).piece if is_collected else content.piece
 
     def load_common_model(self) -> None:
         """Replace this worker's parameters by the common model."""
-        self.aside.clear()
-        self.proposed.clear()
-        self.held.parts.clear()
+        self.own.clear()
         for piece, chunks in enumerate(self.common.chunks):
             self.context.keep_alive()
             self.slots.assign(chunks, self.common.values(piece))
@@ -277,7 +241,7 @@ class Replica:
         self.start_again()
         for piece in range(len(self.common.spans)):
             self.context.keep_alive()
-            self.screen.note_unsent(piece, self.unsent_changes(piece).values)
+            self.screen.note_unsent(piece, self.own.unsent(piece).values)
 
     def start_again(self) -> None:
         """Reset the baseline for outlier detection to the current step."""
@@ -289,33 +253,33 @@ class Replica:
         """Add an update to the common model and to this worker's own parameters.
 
         If this worker has made it just now, `own_weight` is the factor of its own difference in
-        it. Then that difference is taken out of the parameters too, once `held` allows it.
+        it. Then that difference is taken out of the parameters too, unless it is held.
         """
         piece = self._piece_of(entry.content)
         self.history.append(entry)
         self.breaks.on_update()
         self._observe(entry, piece, update)
         stays = self.catches_up or self.screen.holds
-        if own_weight is None and not (stays or piece in self.aside):
+        if own_weight is None and not (stays or piece in self.own.aside):
             self._receive(piece, update)
             return
         self.common.add(piece, update)
         factor = 1.0 if own_weight is None else 1 - 1 / own_weight
         if stays:
             return
-        if piece in self.aside:
-            offset = self.aside[piece].offset
-            look_ahead = self.aside[piece].look_ahead
+        if piece in self.own.aside:
+            offset = self.own.aside[piece].offset
+            look_ahead = self.own.aside[piece].look_ahead
             update.add_to(offset, -look_ahead * UNIT)
             self.common.add_to_parameters(piece, update, (factor + look_ahead) * UNIT)
         elif not self._hold(entry, update, factor):
             self.common.add_to_parameters(piece, update, factor * UNIT)
 
     def _receive(self, piece: int, update: Vector) -> None:
-        """Apply a peer's update, and give up the held part whose place it takes."""
-        part = self.held.take_replaced(piece, self.context.now_s)
-        held, factor = (part.vector, part.factor) if part else (update, 0.0)
-        self.common.receive(piece, update, held, factor * UNIT)
+        """Apply a peer's update, and give up the held one whose place it takes."""
+        held = self.own.take_replaced(piece, self.context.now_s)
+        vector, factor = (held.vector, held.factor) if held else (update, 0.0)
+        self.common.receive(piece, update, vector, factor * UNIT)
 
     def _observe(self, entry: StoredUpdate, piece: int, update: Vector) -> None:
         """Show an update to the ledger, and to what estimates the step size."""
@@ -336,12 +300,12 @@ class Replica:
         if content.piece == piece:  # a collector's update has the changes of many workers
             self.step_size.on_update(content.origin, positions, values)
 
-    # own changes that were sent, and are still in the parameters (see `held`)
+    # own changes that were sent, and are still in the parameters (see `own`)
 
     def _hold(self, entry: StoredUpdate, update: Vector, factor: float) -> bool:
         """Hold this worker's own `update` if those of peers are to come. Return whether it does."""
         context = self.context
-        if self.data_differ or factor >= 0:
+        if self.drift.data_differ or factor >= 0:
             return False
         delays_s = [
             other.round_trip_s / 2 + other.meter.receipt.delay_s
@@ -353,14 +317,54 @@ class Replica:
         expected_s = context.now_s + min(median(delays_s), context.limits.silent_s)
         margin_s = context.clock.step_s / 2
         awaited = math.ceil(len(delays_s) / 2)
-        self.held.parts.append(
-            HeldPart(entry, update, factor, expected_s - margin_s, expected_s + margin_s, awaited)
-        )
+        window_s = expected_s - margin_s, expected_s + margin_s
+        self.own.held.append(HeldUpdate(entry, update, factor, *window_s, awaited))
         return True
 
     def give_up_held(self, until_s: float = math.inf) -> None:
-        """Take the held parts that are overdue at `until_s` out of the parameters."""
-        while self.held.parts and self.held.due_s <= until_s:
-            part = self.held.parts.pop(0)
-            self.common.add_to_parameters(part.piece, part.vector, part.factor * UNIT)
+        """Take the held updates that are overdue at `until_s` out of the parameters."""
+        while self.own.held and self.own.held_until_s <= until_s:
+            held = self.own.held.pop(0)
+            self.common.add_to_parameters(held.piece, held.vector, held.factor * UNIT)
             self.context.keep_alive()
+
+    # checkpoints
+
+    def state(self) -> dict[str, Any]:
+        """Return the state for a checkpoint. An unfinished model download is not saved."""
+        return {
+            "history": self.history.state() if self.complete else None,
+            "common": self.common.pieces if self.complete else [],
+            "dense pieces": int(self.pieces),
+            "forks": self.breaks.forks,
+            "catches up": self.catches_up,
+            "usual": self.screen.usual,
+            "ratio": self.step_size.ratio,
+            "drifts": self.drift.is_wanted,
+            "aside": [[piece, *aside] for piece, aside in self.own.aside.items()],
+            "proposed": [[piece, *vector] for piece, vector in self.own.proposed.items()],
+            "held": [
+                [msgspec.to_builtins(each.entry.content), each.entry.payload, each.factor]
+                for each in self.own.held
+            ],
+            "sums": [[*stripe, each.values] for stripe, each in self.stripes.sums.items()],
+        }
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        self.divide_model(Pieces(state["dense pieces"]))
+        self.breaks.forks = state["forks"]
+        self.screen.usual = state["usual"]
+        self.step_size.ratio = state["ratio"]
+        self.drift.is_wanted |= state["drifts"]
+        self.own.aside = {piece: ErrorFeedback(*fields) for piece, *fields in state["aside"]}
+        self.own.proposed = {piece: (at, values) for piece, at, values in state["proposed"]}
+        for piece, offset, values in state["sums"]:
+            self.stripes.sums[Stripe(piece, offset)] = StripeSum(values.copy(), -math.inf)
+        for content, payload, factor in state["held"]:
+            entry = StoredUpdate(msgspec.convert(content, m.Content), payload)
+            self.own.held.append(HeldUpdate(entry, self.decode(*entry), factor))
+        if state["history"] is not None:
+            self.history = UpdateHistory.restored(state["history"], self.history.room)
+            self.common.set_pieces(list(state["common"]))
+            self.complete = True
+            self.reset_outlier_baseline()

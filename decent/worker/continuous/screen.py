@@ -20,8 +20,8 @@ from enum import Enum, auto
 import numpy as np
 from msgspec.structs import replace
 
-from decent.worker.codes.dense import DenseVector
-from decent.worker.codes.factors import FactorVector
+from decent.worker.codes.dense import Changes
+from decent.worker.codes.vectors import FullVector
 from decent.worker.means.changes import FEW_STEPS, SLIGHT
 from decent.worker.means.screening import FAR, LAG, find_excluded_from_mean, has_replaced_values
 from decent.worker.slots import Array
@@ -57,10 +57,7 @@ class UnsentChanges:
 
 
 class OutlierScreen:
-    """Detects whether the updates of worker `me` are far larger than its peers'.
-
-    `pieces` is the number of pieces in the model.
-    """
+    """Detects whether the updates of worker `me`, in so many `pieces`, are far too large."""
 
     def __init__(self, me: int, pieces: int, is_site: bool = False) -> None:
         self._is_site = is_site
@@ -95,26 +92,19 @@ class OutlierScreen:
         self.holds = False
         self._unsent = [UnsentChanges(step) for _ in self._unsent]
 
-    def measure(
-        self,
-        piece: int,
-        difference: Array,
-        norm: float,
-        step: int,
-        written: bool,
-        planned: int,
-        length: float | None = None,
-    ) -> None:
+    def measure(self, piece: int, changes: Changes, step: int, written: bool, planned: int) -> None:
         """Measure a model piece's change since the last call, for outlier detection.
 
-        The result is stored in `report`. The difference has the local steps up to `step`, and
+        The result is stored in `report`. The `changes` have the local steps up to `step`, and
         `planned` were expected since the last look. `written` says whether the script has written
-        to it apart from optimizer steps. `length` is its norm, if that is known.
+        to the piece apart from optimizer steps.
         """
+        difference = changes.values
+        norm = changes.common_norm
         unsent = self._unsent[piece]
-        sample = _subsample_values(difference)
+        sample = difference[:: _stride(difference.size)]
         estimate = _norm(sample - unsent.sample) * math.sqrt(difference.size / sample.size)
-        distance = max(estimate, (length or _norm(difference)) - unsent.norm)
+        distance = max(estimate, (changes.norm or _norm(difference)) - unsent.norm)
         steps = max(1, step - unsent.step)
         # A script's write counts as one jump, unless this change has all the steps of a hold.
         is_gradual = not written or unsent.step < self._released_at
@@ -141,16 +131,11 @@ class OutlierScreen:
     def note_unsent(self, piece: int, difference: Array) -> None:
         """Remember a piece's unsent changes, as the baseline for the next measurement."""
         unsent = self._unsent[piece]
-        unsent.sample = _subsample_values(difference).copy()
+        unsent.sample = difference[:: _stride(difference.size)].copy()
         unsent.norm = _norm(difference)
 
     def note_dense_error(
-        self,
-        piece: int,
-        difference: Array,
-        sent: DenseVector | FactorVector,
-        unit: float,
-        norm: float,
+        self, piece: int, difference: Array, sent: FullVector, unit: float, norm: float
     ) -> None:
         """Do as `note_unsent` for difference − unit·sent, which has this `norm`."""
         stride = _stride(difference.size)
@@ -219,10 +204,6 @@ def _backdate_held_report(report: Report) -> Report:
     if report.degree == Degree.ABRUPT and report.held_at is not None and not report.written:
         return replace(report, step=report.held_at)
     return report
-
-
-def _subsample_values(values: Array) -> Array:
-    return values[:: _stride(values.size)]
 
 
 def _stride(size: int) -> int:

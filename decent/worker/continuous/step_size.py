@@ -60,34 +60,8 @@ def warmup_progress(step: int, planned: int) -> float:
 
 
 def sample_stride(values: int) -> int:
-    """Return the distance between the parameters that `RecentUpdates` samples."""
+    """Return the distance between the parameters that `StepSize` samples."""
     return (values // SAMPLE) | 1  # odd, so that it does not stay in one column
-
-
-class RecentUpdates:
-    """A decaying sum of each worker's updates, kept for a sample of the parameters."""
-
-    def __init__(self, workers: int, values: int) -> None:
-        self._stride = sample_stride(values)
-        self.sums = np.zeros((workers, -(-values // self._stride)), np.float32)
-
-    def add(self, origin: int, positions: Array | range, values: Array) -> None:
-        """Add an update of the worker `origin`. A range has only the sampled positions."""
-        if isinstance(positions, range):
-            first = positions.start // self._stride
-            self.sums[origin, first : first + len(values)] += values
-            return
-        places = positions // self._stride  # NumPy divides much faster than it takes remainders
-        sampled = np.flatnonzero(places * self._stride == positions)
-        self.sums[origin][places[sampled]] += values[sampled]
-
-    def norms(self) -> tuple[Array, float]:
-        """Return the norm of each worker's sum, and that of all together."""
-        return np.linalg.norm(self.sums, axis=1), float(np.linalg.norm(self.sums.sum(0)))
-
-    def decay(self, factor: float) -> None:
-        """Decay the accumulated updates by `factor`."""
-        self.sums *= factor
 
 
 class StepSize:
@@ -104,13 +78,21 @@ class StepSize:
         """how far the latest updates undo each other (see `drift`)"""
         self.lr_factor = 1.0
         self.gain = 1.0
-        self._recent = RecentUpdates(workers, values)
+        self._stride = sample_stride(values)
+        self._recent = np.zeros((workers, -(-values // self._stride)), np.float32)  # samples of u_j
         self._older: Array | float = 0.0  # what sums with `OPPOSITION_MEMORY` have beyond those
 
     def on_update(self, origin: int, positions: Array | range, values: Array) -> None:
-        """Record a sparse update from worker `origin`, to measure how well workers agree."""
-        if self.power:
-            self._recent.add(origin, positions, values)
+        """Add an update of the worker `origin`. A range has only the sampled positions."""
+        if not self.power:
+            return
+        if isinstance(positions, range):
+            first = positions.start // self._stride
+            self._recent[origin, first : first + len(values)] += values
+            return
+        places = positions // self._stride  # NumPy divides much faster than it takes remainders
+        sampled = np.flatnonzero(places * self._stride == positions)
+        self._recent[origin][places[sampled]] += values[sampled]
 
     def on_round(
         self,
@@ -128,9 +110,10 @@ class StepSize:
         """
         if not self.power:
             return
-        each, total = self._recent.norms()
+        each = np.linalg.norm(self._recent, axis=1)
+        total = float(np.linalg.norm(self._recent.sum(0)))
         self._measure_opposition()
-        self._recent.decay(MEMORY)
+        self._recent *= MEMORY
         if 0 < total < math.inf:
             self.ratio = (float(each.sum()) / total) ** 2
         self.ratio = min(self.ratio, machines)
@@ -142,8 +125,8 @@ class StepSize:
         self.lr_factor = (scale / self.gain) ** warm
 
     def _measure_opposition(self) -> None:
-        sums = self._recent.sums + self._older
-        self._older = OPPOSITION_MEMORY * sums - MEMORY * self._recent.sums
+        sums = self._recent + self._older
+        self._older = OPPOSITION_MEMORY * sums - MEMORY * self._recent
         total = float(np.linalg.norm(sums.sum(0)))
         if 0 < total < math.inf:
             self.opposition = (float(np.linalg.norm(sums)) / total) ** 2

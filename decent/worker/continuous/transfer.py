@@ -15,11 +15,11 @@ from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 
 Run = tuple[int, slice]
-"""a piece, and the part of it that fits into one message"""
+"""a piece, and the span of it that fits into one message"""
 
 
-def message_sized_slices(common: CommonModel, payload_bytes: int) -> list[Run]:
-    """Split the common model into slices that each fit into one message."""
+def runs_of(common: CommonModel, payload_bytes: int) -> list[Run]:
+    """Split the common model into runs that each fit into one message."""
     step = payload_bytes // np.dtype(np.int64).itemsize
     return [
         (piece, slice(start, min(start + step, common.size(piece))))
@@ -42,7 +42,6 @@ class ModelSnapshot:
         return history.root == self.mark.root and all(lost <= had for lost, had in pairs)
 
     def answer(self, context: Context, read: m.Read) -> None:
-        """Send the slice of the snapshot that a peer requests."""
         if read.chunk < len(self._runs):
             piece, run = self._runs[read.chunk]
             payload = self._pieces[piece][run].view(np.uint8)
@@ -65,7 +64,6 @@ class ModelDownload:
         return not self._stream.queue and not self._stream.in_flight
 
     def poll(self) -> None:
-        """Request the next slices of the model, and retry those that have timed out."""
         for chunk in self._stream.chunks_to_send():
             self._context.send(
                 self.source.id,
@@ -76,11 +74,10 @@ class ModelDownload:
             )
 
     def next_s(self) -> float:
-        """Return the time at which `poll` has to be called next."""
         return self._stream.next_s()
 
     def receive(self, values: m.Values, payload: Array, common: CommonModel) -> None:
-        """Add a received slice to `common`, unless it is a duplicate or has the wrong size."""
+        """Add a received run to `common`, unless it is a duplicate or has the wrong size."""
         if values.chunk >= len(self._runs):
             return
         piece, run = self._runs[values.chunk]

@@ -32,10 +32,7 @@ DRAINING_UPDATES = 2
 
 @dataclass
 class DelayMeter:
-    """Measures the queueing delay of one peer's messages, for congestion control.
-
-    `receipt` has the delay of the peer's latest update.
-    """
+    """Measures the queueing delay of one peer's messages. `receipt` is for its latest update."""
 
     receipt: m.Receipt | None = None
     _least_s: float = math.inf
@@ -52,17 +49,13 @@ class DelayMeter:
         return now_s - sent_s - min(self._least_s, self._least_before_s)
 
     def on_update(self, timing: m.Timing, now_s: float) -> None:
-        """Measure the delay of an update that was not retransmitted, for feedback to its sender."""
         delay_s = self.on_message(timing.sent_s, now_s)
         self.receipt = m.Receipt(timing, min(delay_s, m.LONGEST_S))
 
 
 @dataclass
 class LinkRate:
-    """The congestion-controlled sending rate to one peer, in bytes per second.
-
-    `rate` is None until the peer has sent a receipt.
-    """
+    """The rate to one peer, in bytes per second; None until that has sent a receipt."""
 
     rate: float | None = None
     excess_s: float = 0.0  # by so much the update in the latest receipt was later than planned

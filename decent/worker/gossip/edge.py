@@ -27,12 +27,12 @@ from decent.compat.gossip import edge_in_pieces
 from decent.errors import ConfigError, ProtocolError
 from decent.worker.codes import dense, sparse
 from decent.worker.codes.codecs import Codec
-from decent.worker.codes.coder import Coded, Coder
-from decent.worker.codes.common import LARGEST, UNIT, CommonModel, Vector
+from decent.worker.codes.coder import Coder
+from decent.worker.codes.common import LARGEST, UNIT
 from decent.worker.codes.compressor import Compressed, describe_large_error
 from decent.worker.codes.dense import Changes
-from decent.worker.codes.sparse import SparseVector
 from decent.worker.codes.tensors import Tensors
+from decent.worker.codes.vectors import Coded, SparseVector, Vector
 from decent.worker.contacts.history import SAMPLE
 from decent.worker.context import Context
 from decent.worker.slots import Array, Slots
@@ -87,29 +87,18 @@ class EdgeModel:
     """
 
     def __init__(
-        self,
-        context: Context,
-        slots: Slots,
-        is_first: bool,
-        codec: Codec | None = None,
-        tensors: Tensors | None = None,
+        self, context: Context, slots: Slots, is_first: bool, codec: Codec, tensors: Tensors
     ) -> None:
-        tensors = tensors or Tensors()
         self._own_code = codec if isinstance(codec, Compressed) else None
         self._is_first = is_first
         self._context = context
         self._slots = slots
-        is_large = slots.values >= context.limits.dense_from
-        self.has_dense_code = is_large and slots.array.dtype == np.float32
-        pieces = max(1, min(PIECES, slots.values // context.limits.gossip_piece))
+        self.coder = Coder(context, slots, tensors)
         if self._own_code:  # which may need as many bytes as the values have
-            pieces = slots.chunks
-        self.z = CommonModel(slots, context.run_loop if self.has_dense_code else None, pieces)
-        may_factor = self.has_dense_code and not self._own_code
-        self.has_factors = may_factor and tensors.are_mostly_wide
-        if self.has_factors or (self._own_code and self._own_code.takes_tensors):
-            self.z.keep_matrices_whole(tensors)
-        self._coder = Coder(self.z, tensors)
+            self.z = self.coder.divide(slots.chunks, self._own_code.takes_tensors)
+        else:
+            pieces = max(1, min(PIECES, slots.values // context.limits.gossip_piece))
+            self.z = self.coder.divide(pieces, self.coder.has_factors)
         self.generation = 0
         self.pieces = [EdgePiece() for _ in self.z.spans]
 
@@ -173,8 +162,8 @@ class EdgeModel:
             return self._own_half(piece, changes, weight, self._own_code)
         coded = None
         if mixes and factor_bits:
-            coded = self._coder.in_factors(piece, changes, factor_bits, RESOLUTION)
-        layers, payload, vector, left = coded or self._compress(changes, bits=1 if mixes else 2)
+            coded = self.coder.encode(piece, changes, factor_bits, RESOLUTION)
+        layers, payload, vector, left = coded or self._compress(piece, changes, 1 if mixes else 2)
         return Half(m.Terms(layers, weight, mixes, self.checksum(piece), left), payload, vector)
 
     def _own_half(
@@ -183,7 +172,7 @@ class EdgeModel:
         """Return a half in the user's code, or None if its values have diverged."""
         payload = np.zeros(0, np.uint8)
         if changes.norm:
-            payload = code.compress(changes.values, self._coder.blocks[piece])
+            payload = code.compress(changes.values, self.coder.blocks[piece])
         if payload.nbytes > largest_frame(self._slots.chunk, self._slots.array.dtype):
             raise ConfigError(
                 f"the compressor {code.title} has made {payload.nbytes:,} bytes of "
@@ -206,7 +195,7 @@ class EdgeModel:
 
     def _approach(self, changes: Changes, before: float) -> tuple[Changes, float | None]:
         """Return what to send while z approaches the model, and the new `EdgePiece.distance`."""
-        if not self.has_dense_code:
+        if not self.coder.has_dense_code:
             return changes, changes.norm if changes.norm < SETTLED * before else None
         starts = range(0, changes.values.size, m.GROUP)
         largest = np.maximum.reduceat(np.abs(changes.values), starts)
@@ -217,17 +206,16 @@ class EdgeModel:
             changes = _in_thirds(changes.values, largest)
         return changes, distance
 
-    def _compress(self, changes: Changes, bits: int) -> Coded:
+    def _compress(self, piece: int, changes: Changes, bits: int) -> Coded[Any]:
         """Return `changes` in the dense code, or else in the sparse one."""
-        if coded := self._coder.in_signs(changes, bits, RESOLUTION):
+        if coded := self.coder.encode(piece, changes, bits, RESOLUTION):
             return coded
         limit = largest_frame(self._slots.chunk, self._slots.array.dtype)
         share = sparse.density_for_bits(bits)
-        largest = sparse.encode_within(changes.values, share, RESOLUTION, limit)
+        largest = self.coder.encode_largest(changes.values, share, RESOLUTION, limit)
         if largest is None:
-            return Coded(0, np.zeros(1, np.uint8), _no_change(), 0.0)
-        left = min(1.0, _share_left(changes, largest.vector))
-        return Coded(largest.layers, largest.payload, largest.vector, left)
+            return Coded(0, np.zeros(1, np.uint8), _no_change())
+        return largest._replace(left=min(1.0, _share_left(changes, largest.vector)))
 
     def decode(self, piece: int, terms: m.Terms, payload: Array) -> Half:
         """Decode a half of an exchange. Raises ProtocolError if it is malformed."""
@@ -238,9 +226,9 @@ class EdgeModel:
             if max(layer.magnitude for layer in terms.layers) * RESOLUTION > LARGEST:
                 raise ProtocolError("malformed exchange: a value is too large")
         elif terms.mixes and self._own_code:
-            values = self._own_code.expand(payload, self.z.size(piece), self._coder.blocks[piece])
+            values = self._own_code.expand(payload, self.z.size(piece), self.coder.blocks[piece])
             return Half(terms, payload, _in_integers(values))
-        return Half(terms, payload, self._coder.decode(piece, terms.layers, payload))
+        return Half(terms, payload, self.coder.decode(piece, terms.layers, payload))
 
     def squared_distance(self, piece: int, ours: Half, theirs: Half) -> float:
         """Estimate ‖q_i − q_j‖² from a sample. It lacks what the code has left out."""
@@ -272,7 +260,7 @@ class EdgeModel:
         return given, taken
 
     def _mix_all_slots(self, piece: int, taken: Vector, own: Vector, factor: float) -> None:
-        """Move each state vector by its part of `taken`, and of `factor` times `own`."""
+        """Move each state vector by its share of `taken`, and of `factor` times `own`."""
         slots = self._slots
         mix = slots.system.mix.tolist()
         moved = np.zeros(self.z.size(piece), slots.array.dtype)
@@ -280,10 +268,11 @@ class EdgeModel:
         own.add_to(moved, factor)
         time = self._context.time
         for chunk, where in slots.slices_within(self.z.chunks[piece]):
-            part = moved[where]
+            change = moved[where]
             slots.drift(chunk, time)
             for slot, coefficient in zip(slots.system.slots, mix, strict=True):
-                slots.overwrite(chunk, time, slot, slots.read(chunk, slot) + 2 * coefficient * part)
+                values = slots.read(chunk, slot) + 2 * coefficient * change
+                slots.overwrite(chunk, time, slot, values)
 
     # checkpoints
 
@@ -296,7 +285,6 @@ class EdgeModel:
         return {"generation": self.generation, "z": self.z.pieces, "pieces": pieces}
 
     def restore(self, state: dict[str, Any]) -> None:
-        """Continue from a checkpoint."""
         self.generation = state["generation"]
         if not state["z"]:  # the edge had not begun
             self.z.set_pieces([])

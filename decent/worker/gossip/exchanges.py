@@ -16,27 +16,21 @@ All such edges are then busy at once, so they take each piece in turn, which mix
 
 import math
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
 from decent.errors import ProtocolError
-from decent.worker.codes.coder import IN_FACTORS
-from decent.worker.codes.common import UNIT, Vector
 from decent.worker.codes.dense import payload_bytes
-from decent.worker.codes.sparse import SparseVector
 from decent.worker.codes.tensors import Tensors
 from decent.worker.context import Context
-from decent.worker.flow import ChunkStream, SendWindow
 from decent.worker.gossip import choice
-from decent.worker.gossip.edge import EdgeModel, Half
+from decent.worker.gossip.rounds import Edge
 from decent.worker.pairs.mixing import ChunkMixer
 from decent.worker.peers.events import MERGING
 from decent.worker.peers.peer import Peer, Peers
-from decent.worker.progress import ProgressTracker
 from decent.worker.slots import Array
 from decent.worker.step_wait import MESSAGE_S, StepWait
 from decent.worker.wire import messages as m
@@ -47,31 +41,6 @@ KEPT_S = 600.0
 """for how long the z of a lost peer is kept, because a new one costs five to ten exchanges"""
 USUAL_EDGES = 4
 """of a worker in the default graph"""
-
-
-@dataclass
-class Edge:
-    """The exchanges with one `peer`. `stream.queue` has the pieces that this round still lacks."""
-
-    peer: Peer
-    model: EdgeModel
-    stream: ChunkStream
-    round: int = 0
-    """the number of exchanges that each piece has after the present round"""
-    round_step: int = -1  # the local step at which that began
-    round_s: float = 0.0  # and its time
-    is_wanted: bool = False  # by a contact that waits for its round
-    free_s: float = -math.inf  # when the peer's processor has time again
-    delay_s: float | None = None  # of the peer's latest half, plus the offset between the clocks
-    late: set[int] = field(default_factory=set)  # open pieces that were sent again
-    postponed: dict[int, m.Packet] = field(default_factory=dict)  # halves of the peer, by piece
-    early: dict[int, tuple[m.Mix, Array]] = field(default_factory=dict)
-    """by piece, the peer's half of the next exchange, which has overtaken a lost one"""
-    link: choice.LinkMeter = field(default_factory=choice.LinkMeter)
-
-    @property
-    def is_idle(self) -> bool:
-        return not (self.stream.queue or self.stream.in_flight)
 
 
 class EdgeGossip:
@@ -88,9 +57,9 @@ class EdgeGossip:
         peers: Peers,
         weight: Callable[[], float],
         is_paused: Callable[[], bool],
-        while_mixing: Callable[[], AbstractContextManager[None]] = nullcontext,
-        wait: StepWait | None = None,
-        tensors: Tensors | None = None,
+        while_mixing: Callable[[], AbstractContextManager[None]],
+        wait: StepWait,
+        tensors: Tensors,
     ) -> None:
         self._tensors = tensors
         self.context = context
@@ -107,16 +76,15 @@ class EdgeGossip:
         for peer in peers.values():
             self._new_edge(peer)
         self._while_mixing = while_mixing
-        self._wait = wait or StepWait(context, peers, ProgressTracker(context.clock, peers, None))
+        self._wait = wait
         self._weight = weight
         self._is_paused = is_paused
         self._free_s = -math.inf  # when this worker's processor has time again
         self._waits = False  # for the guard of the state
 
     def _new_edge(self, peer: Peer) -> Edge:
-        is_first = self.context.me < peer.id
-        model = EdgeModel(self.context, self.slots, is_first, self.mixing.codec, self._tensors)
-        edge = self.edges[peer.id] = Edge(peer, model, self._new_stream(peer))
+        edge = Edge(self.context, self.mixing, peer, self._tensors)
+        self.edges[peer.id] = edge
         self._turns.append(edge)
         return edge
 
@@ -160,9 +128,6 @@ class EdgeGossip:
         """Return whether exchanges with some living peer change the models."""
         edges = self.edges.values()
         return any(each.peer.state != "dead" and each.model.is_settled for each in edges)
-
-    def _new_stream(self, peer: Peer) -> ChunkStream:
-        return ChunkStream(self.context, peer.round_trip, SendWindow(size=1.0, least=1), to=peer.id)
 
     def begin(self) -> None:
         """Make the parameters the z of each edge without one. They share one copy at first."""
@@ -221,7 +186,7 @@ class EdgeGossip:
         ]
         if edges and all(each.is_idle for each in edges):
             edge = min(edges, key=lambda each: each.peer.id in spares)
-            self._join_round(edge, edge.round + 1)
+            edge.join_round(edge.round + 1)
 
     def _begin_round_if_due(self, edge: Edge) -> None:
         if not edge.is_idle or edge.peer.state != "alive":
@@ -231,21 +196,7 @@ class EdgeGossip:
         if edge.peer.id in self._wait.awaited and not self.context.is_leaving:
             is_wanted = self._wait.has_told(edge.peer.id)
         if (is_wanted and is_new) or (edge.model.generation and not edge.model.is_settled):
-            self._join_round(edge, edge.round + 1)
-
-    def _join_round(self, edge: Edge, round: int) -> None:
-        edge.link.on_round(self.context.clock.steps)
-        edge.round = round
-        edge.round_step = self.context.clock.steps
-        edge.round_s = self.context.now_s
-        edge.is_wanted = False
-        edge.stream.queue.clear()
-        edge.stream.queue.extend(
-            number
-            for number, piece in enumerate(edge.model.pieces)
-            if piece.number < round and piece.sent is None
-        )
-        self.context.stats.started += 1
+            edge.join_round(edge.round + 1)
 
     def poll(self) -> None:
         """Send the halves that are due, and repeat those without an answer."""
@@ -256,7 +207,8 @@ class EdgeGossip:
             if edge.stream.in_flight and edge.peer.state != "dead":
                 for piece in edge.stream.overdue_chunks():
                     edge.late.add(piece)
-                    self._send(edge, piece, edge.model.pieces[piece].number, asks=True)
+                    number = edge.model.pieces[piece].number
+                    edge.send(piece, number, asks=True, free_s=self._free_s)
         if self._is_paused():
             return
         for edge in self.edges.values():
@@ -266,7 +218,6 @@ class EdgeGossip:
             context.deferred.run("gossip", self._open_next_exchange, context.now_s)
 
     def next_s(self) -> float:
-        """Return the time at which `poll` has to be called next."""
         times_s = [self.context.bucket.next_s()]
         if not (self._waits or self._is_paused()):
             times_s.append(self._next_opening_s())
@@ -276,7 +227,6 @@ class EdgeGossip:
         return min(times_s)
 
     def _next_opening_s(self) -> float:
-        """Return the time at which this worker may open another exchange."""
         if self._leaves_room_for_download():
             return math.inf
         times_s = [edge.free_s for edge in self._turns if self._next_piece(edge) is not None]
@@ -313,7 +263,7 @@ class EdgeGossip:
                 continue
             if self._encode(edge, piece):
                 edge.stream.on_sent(piece)
-                self._send(edge, piece, edge.model.pieces[piece].number, asks=True)
+                edge.send(piece, edge.model.pieces[piece].number, asks=True, free_s=self._free_s)
             self._turns = [*(each for each in self._turns if each is not edge), edge]
             break
         self._waits = False
@@ -327,7 +277,7 @@ class EdgeGossip:
         times_s = {}
         for peer in self.edges.keys() & self.peers.neighbours:
             edge = self.edges[peer]
-            value_s = limits.costs.one_bit_s(edge.model.has_dense_code, peers=1)
+            value_s = limits.costs.one_bit_s(edge.model.coder.has_dense_code, peers=1)
             work_s = degree * (value_s * self.slots.values + MESSAGE_S * len(edge.model.pieces))
             link_s = max(self._wait.transfer_s(peer, nbytes), nbytes / limits.bandwidth)
             if edge.model.is_settled:
@@ -341,24 +291,12 @@ class EdgeGossip:
         edge = self.edges.get(peer)
         return edge is None or (edge.is_idle and edge.round_step == self.context.clock.steps)
 
-    # the code
-
     def signs_s(self) -> float:
         """Return the time in which the slowest link would carry one exchange in signs."""
         degree = max(1, len(self.peers.neighbours))
         links = [each.link for each in self.edges.values() if each.peer.state != "dead"]
         times_s = [choice.signs_s(self.context, each, self.slots.values, degree) for each in links]
         return max(times_s, default=0.0) / degree
-
-    def _bits_of_factors(self, edge: Edge) -> float:
-        context = self.context
-        if not edge.model.has_factors or context.has_free_link_to(edge.peer.id):
-            return 0.0
-        if len(self.slots.array) > 1:  # momentum diverges if exchanges mix only a few directions
-            return 0.0
-        degree = max(1, len(self.peers.neighbours))
-        round_trip_s = edge.peer.least_round_trip_s
-        return choice.bits_on_edge(context, edge.link, self.slots.values, degree, round_trip_s)
 
     # one exchange
 
@@ -370,7 +308,7 @@ class EdgeGossip:
         weight = 0.0 if context.staleness.is_behind else self._weight()
         # A peer that is behind answers with the weight 0. What it has sent earlier must not count.
         is_risky = (is_answer or not weight) and context.is_peer_behind(edge.peer.id)
-        bits = self._bits_of_factors(edge)
+        bits = edge.bits_of_factors(max(1, len(self.peers.neighbours)))
         half = model.encode(piece, weight, may_mix=not is_risky, factor_bits=bits)
         if half is None:
             context.fail_diverged()
@@ -379,41 +317,11 @@ class EdgeGossip:
         model.pieces[piece].sent = half._replace(terms=replace(half.terms, reached=reached))
         if piece in edge.stream.queue:
             edge.stream.queue.remove(piece)
-        costs = context.limits.costs
-        size = model.z.size(piece)
-        value_s = costs.send_s + costs.receive_s
-        least_s = context.unhurried_s(value_s * size, size / self.slots.values)
-        if half.terms.layers == IN_FACTORS:
-            value_s = costs.in_factors_s(bits)
-            least_s = 0.0
-        elif isinstance(half.vector, SparseVector):
-            value_s = costs.scan_s + costs.sparse_s * 2 * half.vector.positions.size / size
-            least_s = 0.0
-        work_s = max(least_s, (MESSAGE_S + value_s * size) / context.limits.effort)
         if edge.peer.id not in self._wait.awaited:  # otherwise training leaves it the processor
+            work_s = edge.work_s(piece, half, bits)
             self._free_s = max(self._free_s, context.now_s - work_s) + work_s
         context.stats.models_sent += half.payload.nbytes / self.slots.array[0].nbytes
         return True
-
-    def _send(self, edge: Edge, piece: int, number: int, asks: bool) -> None:
-        state = edge.model.pieces[piece]
-        half = state.sent if number == state.number else state.previous
-        assert half is not None
-        now_s = self.context.now_s
-        self.context.send(
-            edge.peer.id,
-            m.Mix,
-            half.payload,
-            to_epoch=edge.peer.epoch,
-            generation=edge.model.generation,
-            seq=number,
-            chunk=piece,
-            terms=half.terms,
-            asks=asks,
-            sent_s=now_s,
-            delay_s=edge.delay_s,
-            busy_s=min(m.LONGEST_S, max(0.0, self._free_s - now_s)),
-        )
 
     def receive(self, peer: Peer, packet: m.Packet, refusal: str = "") -> None:
         """Handle a peer's message. With a `refusal`, no further exchange is made."""
@@ -424,7 +332,7 @@ class EdgeGossip:
         if edge is None or not isinstance(message, m.Mix | m.Reset) or not edge.model.z.pieces:
             return
         if message.generation > edge.model.generation:
-            self._begin_generation(edge, message.generation)
+            edge.begin_generation(message.generation)
         if isinstance(message, m.Mix) and packet.payload is not None:
             try:
                 self._on_half(edge, message, packet.payload, refusal)
@@ -437,13 +345,13 @@ class EdgeGossip:
         if piece >= len(model.pieces):
             raise ProtocolError(f"malformed exchange: there is no piece {piece} of the model")
         if message.generation < model.generation:
-            self._announce_generation(edge)
+            edge.announce_generation()
             return
         state = model.pieces[piece]
         if message.seq < state.number:
             self.context.stats.duplicates += 1
             if message.asks and message.seq == state.number - 1:
-                self._send(edge, piece, message.seq, asks=False)
+                edge.send(piece, message.seq, asks=False, free_s=self._free_s)
             return
         if refusal == MERGING:  # the peer has returned, and cannot merge with an open exchange
             self.repair(edge.peer.id)
@@ -463,12 +371,14 @@ class EdgeGossip:
         is_answer = state.sent is None
         if is_answer and not self._encode(edge, piece, is_answer):
             return
-        self._measure_link(edge, message, payload.nbytes)
+        edge.measure_link(message, payload.nbytes, self._wait)
         if is_answer:
-            self._send(edge, piece, state.number, asks=False)
+            edge.send(piece, state.number, asks=False, free_s=self._free_s)
         if state.number >= edge.round:
-            self._join_round(edge, state.number + 1)
-        self._complete(edge, piece, theirs)
+            edge.join_round(state.number + 1)
+        has_ended_round = edge.complete(piece, theirs, self._while_mixing())
+        if has_ended_round and edge.peer.id in self._wait.awaited and not self._is_paused():
+            self._begin_round_if_due(edge)
         for other in () if is_answer else self.edges.values():
             if piece in other.postponed:
                 self.receive(other.peer, other.postponed.pop(piece))
@@ -488,95 +398,13 @@ class EdgeGossip:
             peer > self.context.me and peer in awaited for peer in self._open_with(piece)
         )
 
-    def _measure_link(self, edge: Edge, message: m.Mix, nbytes: int) -> None:
-        """Adjust the window to the delays in both directions, whose sum is the round trip."""
-        now_s = self.context.now_s
-        edge.delay_s = now_s - message.sent_s
-        edge.free_s = now_s + min(message.busy_s, self.context.limits.silent_s)
-        edge.late.discard(message.chunk)
-        transfer_s = None
-        if message.delay_s is None:
-            edge.stream.in_flight.pop(message.chunk, None)
-        else:
-            took_s = min(edge.delay_s + message.delay_s, m.LONGEST_S)
-            edge.stream.on_reply(message.chunk, now_s - max(0.0, took_s))
-            transfer_s = took_s - edge.peer.least_round_trip_s
-            self._wait.on_transfer(edge.peer.id, 2 * nbytes, transfer_s)
-        ours = edge.model.pieces[message.chunk].sent
-        assert ours is not None
-        share = edge.model.z.size(message.chunk) / self.slots.values
-        edge.link.on_exchange(self.context, (nbytes + ours.payload.nbytes) / 2, share, transfer_s)
-
-    def _complete(self, edge: Edge, piece: int, theirs: Half) -> None:
-        context = self.context
-        model = edge.model
-        ours = model.pieces[piece].sent
-        assert ours is not None
-        with self._while_mixing():
-            added = model.mix(piece, ours, theirs)
-        for origin, vector in zip((context.me, edge.peer.id), added, strict=True):
-            self._show_to_ledger(edge, piece, origin, vector)
-        if model.pieces[piece].number < edge.round:  # the peer is a round ahead
-            edge.stream.queue.append(piece)
-        if not (ours.terms.mixes and theirs.terms.mixes):
-            return
-        size = model.z.size(piece)
-        is_news = theirs.terms.weight and context.staleness.would_shrink_lag(theirs.terms.reached)
-        if is_news and not context.is_peer_behind(edge.peer.id):
-            share = theirs.terms.weight / (ours.terms.weight + theirs.terms.weight)
-            context.staleness.on_taken(model.z.chunks[piece], share * (1 - theirs.terms.left))
-        if context.history:
-            context.history.on_mixed(
-                edge.peer.id, piece, model.squared_distance(piece, ours, theirs)
-            )
-        context.stats.values_mixed += size
-        if ours.terms.layers == IN_FACTORS:
-            context.stats.count_factors(size, ours.payload.nbytes)
-        self.mixing.meter.count(size / self.slots.values, context.time)
-        if edge.is_idle:
-            context.stats.completed += 1
-            context.count_exchange(edge.peer.id)
-            began_s = round(edge.round_s, 6)
-            context.trace("exchange", peer=edge.peer.id, seq=edge.round, began_s=began_s)
-            if edge.peer.id in self._wait.awaited and not self._is_paused():
-                self._begin_round_if_due(edge)
-
-    def _show_to_ledger(self, edge: Edge, piece: int, origin: int, vector: Vector) -> None:
-        """Record a change of z, so that an audit can compare the two ends."""
-        context = self.context
-        model = edge.model
-        ends = sorted([(context.me, context.epoch), (edge.peer.id, edge.peer.epoch)])
-        root = hash((*ends, model.generation, piece)) % 2**52
-        content = m.Content(root, origin, model.pieces[piece].number, 0, piece, 1)
-        if not isinstance(vector, SparseVector):
-            context.instrument.on_dense_update(content, 0, model.z.chunks[piece], vector, UNIT)
-        elif vector.positions.size:
-            positions = vector.positions + model.z.spans[piece].start
-            context.instrument.on_update(content, 0, positions, vector.integers * UNIT)
-
     # repair
 
     def repair(self, peer: int) -> None:
         """Build the z of the edge to `peer` again, because its two copies differ."""
         edge = self.edges[peer]
-        self._begin_generation(edge, min(edge.model.generation + 1, 2**52))
-        self._announce_generation(edge)
-
-    def _begin_generation(self, edge: Edge, generation: int) -> None:
-        if not edge.is_idle:
-            self.context.note_contact(edge.peer.id, "failed")
-        edge.model.begin_generation(generation)
-        edge.stream = self._new_stream(edge.peer)
-        edge.round = 0
-        edge.delay_s = None
-        edge.late.clear()
-        edge.postponed.clear()
-        edge.early.clear()
-
-    def _announce_generation(self, edge: Edge) -> None:
-        peer = edge.peer
-        generation = edge.model.generation
-        self.context.send(peer.id, m.Reset, to_epoch=peer.epoch, seq=0, generation=generation)
+        edge.begin_generation(min(edge.model.generation + 1, 2**52))
+        edge.announce_generation()
 
     def abandon_all(self, peer: Peer, reason: str) -> None:
         """Keep the open exchanges with a dead `peer`: they are completed if it is heard again."""
@@ -592,7 +420,7 @@ class EdgeGossip:
         self.kept.pop(peer, None)
         if edge := self.edges.get(peer):
             self.context.stats.abandoned += bool(edge.stream.in_flight)
-            self._begin_generation(edge, 1)
+            edge.begin_generation(1)
 
     def close(self) -> None:
         """Do nothing: the ledger has no entries for open exchanges."""
@@ -611,9 +439,4 @@ class EdgeGossip:
         self._generations = dict(state["generations"])
         for number, stored in state["edges"].items():
             edge = self.edges.get(number) or self._new_edge(self.peers[number])
-            edge.model.restore(stored)
-            pieces = edge.model.pieces
-            self._join_round(edge, max(each.number + bool(each.sent) for each in pieces))
-            for piece, each in enumerate(pieces):
-                if each.sent is not None:
-                    edge.stream.on_sent(piece)
+            edge.restore(stored)

@@ -2,15 +2,10 @@
 
 Begin with `chooser`. It gets times and reports, and returns parts; `user_scripts` drives it.
 
-It has no clock or torch, so generated machines can test it. A worker is *observing*, *dividing*,
-*whole*, *catching up* or *ended*. Each fits `fixed + varying × share` to its own steps, and
-measures what a new size costs it. A few steps on whole batches show the fixed cost and the
-speed-up. For the latter, they are compared with the steps next to them, and corrected for padding:
-workers tell each other the padded length of their samples. On Linux, the time that such a step
-spends on getting new memory is left out, because a script alone pays it only once. The first worker
-that keeps up plans for all, and announces new sizes for a step that nobody has reached; if it is
-lost, the next one does. Sizes change only if the gain over the steps to come exceeds the cost. If
-the length is unknown, training is taken to last as long again, plus 500 steps.
+It has no clock or torch, so generated machines can test it. Each worker fits `fixed + varying ×
+share` to its own steps, and measures what a new size costs it (`times`). A few steps on whole
+batches show the fixed cost and the `speedup`. Sizes change only if the gain over the steps to come
+exceeds the cost (`planner`).
 
 Unlike in other runs, a worker waits for a slower peer, as long as that peer advances at its
 announced pace. Otherwise the peer's samples would be lost. If the batch does not fit in memory

@@ -9,20 +9,13 @@ from collections.abc import Mapping
 from statistics import median
 from typing import NamedTuple
 
+from decent.worker.parts.announced import NOBODY, Announced
 from decent.worker.parts.planner import Planner, Sizes, balance, equal_sizes, fits, usual_pace
 from decent.worker.parts.positions import BEHIND_S, SLACK_S, PeerPosition, Positions
 from decent.worker.parts.slices import NOTHING, WHOLE, BatchSlice, PartSizes
 from decent.worker.parts.speedup import Speedup, StepTiming
 from decent.worker.parts.times import StepTimes
-from decent.worker.wire.messages import (
-    MAX_CLAIMS,
-    Claim,
-    Division,
-    Offer,
-    Part,
-    PartStage,
-    Tenure,
-)
+from decent.worker.wire.messages import Claim, Offer, Part, PartStage, Tenure
 
 UNPLANNED = 500
 """A training of unknown length is taken to go on for its steps so far, and so many more."""
@@ -36,8 +29,6 @@ FEW = 4
 SLOWER = 2.5
 """Among more workers, a first step of so many times their median is not just a longer warm-up."""
 LISTED_SIZES = 12
-NOBODY = 2**32
-"""ranks after every worker"""
 
 
 class TimedStep(NamedTuple):
@@ -88,14 +79,9 @@ class PartChooser:
         self._main = main
         self._first_s = first_s
         self._is_late = is_late
-        self._stays_equal = False
         self._stage = PartStage.OBSERVING
-        self._divisions = [Division(step, ())]
-        self._version = 0  # of those
-        self._author = NOBODY
-        self._met: set[int] = set()
-        self._planner = Planner()
-        self._compared: tuple[int, dict[int, Offer]] = step, {}  # when the planner was last asked
+        self._announced = Announced(step, {})
+        self._planner = Planner(step)
         self._trial = range(0)  # the steps of the latest
         self._trial_steps = 1
         self._timed_step = step
@@ -110,7 +96,6 @@ class PartChooser:
     def divide(self, grid: PartSizes, now_s: float, among: int = 0) -> None:
         """Begin with equal parts. They stay equal if it is given `among` how many workers."""
         self._begin(PartStage.DIVIDING, grid, now_s)
-        self._stays_equal = bool(among)
         offers = {k: each.part.offer for k, each in self.positions.peers.items() if each.trains}
         offers[self._me] = self.offer
         self._coarsen_grid(offers)
@@ -118,9 +103,10 @@ class PartChooser:
         if among:  # nobody would take the place of a spare, so each has a part
             sizes = dict.fromkeys(range(among), self.grid.least)
             sizes |= equal_sizes(self.grid, dict.fromkeys(sizes, Offer()))
-        self._divisions = [_division(self._divisions[0].step, sizes)]
-        self._version = 0
-        self._author = NOBODY if self._is_late or among else self._me
+        author = NOBODY if self._is_late or among else self._me
+        self._announced = Announced(
+            self._announced.divisions[0].step, sizes, author, is_final=bool(among)
+        )
 
     def _first_sizes(self, offers: Mapping[int, Offer]) -> Sizes:
         """Return equal parts, but smaller ones for workers whose first step stood out."""
@@ -161,7 +147,6 @@ class PartChooser:
             self.speedup.forget_times()
 
     def end(self) -> None:
-        """Note that the script has made its last step."""
         if self.stage is PartStage.DIVIDING:
             self._stage = PartStage.ENDED
 
@@ -176,12 +161,13 @@ class PartChooser:
 
     @property
     def latest_sizes(self) -> Sizes:
-        """The parts that were announced last."""
-        return {worker: size for worker, size in enumerate(self._divisions[-1].sizes) if size}
+        return {
+            worker: size for worker, size in enumerate(self._announced.divisions[-1].sizes) if size
+        }
 
     def sizes_at(self, step: int) -> tuple[int, ...]:
         """Return the sizes of all parts at `step`, which is counted from 0."""
-        for division in reversed(self._divisions):
+        for division in reversed(self._announced.divisions):
             if division.step <= step:
                 break
         return division.sizes
@@ -199,7 +185,6 @@ class PartChooser:
         return sizes[self._me] / (sum(sizes) or 1) if self._me < len(sizes) else 0.0
 
     def slice_at(self, step: int) -> BatchSlice:
-        """Return this worker's slice of the batch at `step`."""
         share = self.share_at(step)
         grid = self.grid
         if self._stage in (PartStage.OBSERVING, PartStage.WHOLE):
@@ -215,7 +200,6 @@ class PartChooser:
         return grid.cut(start, min(size, self.offer.most or size), step)
 
     def on_step(self, timed: TimedStep, now_s: float) -> None:
-        """Count a step, and learn from its time."""
         step = self.positions.step
         self.positions.step += 1
         if self._stage is PartStage.OBSERVING:
@@ -256,7 +240,11 @@ class PartChooser:
         pace = self.offer.pace
         step = self.positions.step
         whole = self.times.sizes[0] / self.grid.items
-        if pace and 0 < share < whole and step >= max(self._trial.stop, self._divisions[-1].step):
+        if (
+            pace
+            and 0 < share < whole
+            and step >= max(self._trial.stop, self._announced.divisions[-1].step)
+        ):
             cost_s = max(pace.step_s(whole) - pace.step_s(share), pace.step_s(share) / 2)
             cost_s *= 1 + max(0, len(self.latest_sizes) - FEW)  # each one's trial delays them all
             if self.speedup.is_trial_due(self._trial_steps * cost_s, now_s):
@@ -266,11 +254,10 @@ class PartChooser:
     # the other workers
 
     def report(self) -> Part:
-        """Return what the peers are to know of this worker."""
         step = self.positions.step
         share = self.share_at(step)
-        claims = [Claim(self._divisions[0].step, share)]
-        changes_at = self._divisions[-1].step
+        claims = [Claim(self._announced.divisions[0].step, share)]
+        changes_at = self._announced.divisions[-1].step
         if changes_at > step:
             claims.append(Claim(changes_at, self.share_at(changes_at)))
         return Part(
@@ -281,8 +268,10 @@ class PartChooser:
             stage=self.stage,
             behind=self.positions.lead - step,
             offer=self.offer,
-            version=self._version,
-            divisions=tuple(self._divisions[-2:]) if self._author == self._me else (),
+            version=self._announced.version,
+            divisions=tuple(self._announced.divisions[-2:])
+            if self._announced.author == self._me
+            else (),
             last_step=step if self._stage is PartStage.ENDED else 0,
             tenure=self.tenure,
         )
@@ -291,10 +280,9 @@ class PartChooser:
         """Take the latest reports of the living `peers`, and change the parts if that is due."""
         positions = self.positions
         share = self.share_at(positions.step)
-        returned = (peers.keys() & self._met) - positions.peers.keys()
-        self._met |= peers.keys()
+        returned = positions.returned_among(peers)
         positions.update(peers, Part(share, first_s=self._first_s, offer=self.offer), now_s)
-        if self._stage is not PartStage.DIVIDING or self._stays_equal:
+        if self._stage is not PartStage.DIVIDING or self._announced.is_final:
             return
         offers = {self._me: self.offer}
         front = max(positions.step, positions.lead)
@@ -302,7 +290,10 @@ class PartChooser:
             if part.offer.items not in (0, self.grid.items):
                 continue
             if part.divisions:
-                self._compare_plans(worker, peers[worker], worker in returned)
+                lead = step - positions.step
+                if abs(lead) <= positions.tolerance:
+                    lead = sum(map(bool, part.divisions[-1].sizes)) - len(self.latest_sizes)
+                self._announced.hear(worker, part, lead if worker in returned else 0)
             is_ready = part.stage in (PartStage.OBSERVING, PartStage.DIVIDING)
             if part.stage is PartStage.CATCHING_UP and front - step <= positions.tolerance:
                 # Workers that resume together arrive together, but their reports are late.
@@ -310,29 +301,12 @@ class PartChooser:
             if is_ready and not has_ended and front - step <= positions.far:
                 offers[worker] = part.offer
         self._coarsen_grid(offers)
-        has_part = share or self.share_at(max(positions.step, self._divisions[-1].step))
+        has_part = share or self.share_at(max(positions.step, self._announced.divisions[-1].step))
         if positions.lead - positions.step > (positions.far if has_part else positions.tolerance):
             self.skips_to = max(self.skips_to, positions.lead)
         is_planner = self._me == min(offers)
         if self.stage is PartStage.DIVIDING and is_planner and not self._is_near_end:
             self._plan(offers)
-
-    def _compare_plans(self, author: int, peer: PeerPosition, has_returned: bool) -> None:
-        """Take a peer's parts if they are newer. After a split, the side that is far ahead, or
-        else the larger one, keeps its parts."""
-        step, part, _ = peer
-        is_newer = (part.version, -author) > (self._version, -self._author)
-        lead = step - self.positions.step
-        if abs(lead) <= self.positions.tolerance:
-            lead = sum(map(bool, part.divisions[-1].sizes)) - len(self.latest_sizes)
-        if has_returned and lead:
-            is_newer = lead > 0
-            if not is_newer and part.version >= self._version:
-                self._version = part.version + 1
-        if is_newer:
-            self._version = part.version
-            self._author = author
-            self._add_divisions(*part.divisions)
 
     @property
     def _is_near_end(self) -> bool:
@@ -348,15 +322,11 @@ class PartChooser:
             if offer.multiple > 1 and self.grid.scale == 1:
                 self.grid = self.grid.in_multiples_of(offer.multiple)
 
-    def _add_divisions(self, *divisions: Division) -> None:
-        earlier = [each for each in self._divisions if each.step < divisions[0].step]
-        self._divisions = [*earlier, *divisions][-MAX_CLAIMS:]
-
     def _plan(self, offers: dict[int, Offer]) -> None:
         """Announce other parts if the present ones do not fit the `offers`, or if others pay."""
         step = self.positions.step
-        latest = self._divisions[-1]
-        compared_at, compared = self._compared
+        latest = self._announced.divisions[-1]
+        compared_at, compared = self._planner.compared
         sizes = self.latest_sizes
         is_valid = sum(latest.sizes) == self.grid.items and fits(self.grid, offers, sizes)
         is_valid &= self._holders(step) <= offers.keys()  # before the latest parts begin
@@ -365,7 +335,7 @@ class PartChooser:
         is_due = age > 0 and (has_newcomer or step >= compared_at + min(RARELY, age // RARELY))
         if is_valid and (offers == compared or not is_due):
             return
-        self._compared = step, offers
+        self._planner.compared = step, offers
         horizon = max(UNPLANNED + step, self.steps_in_pass - step)
         horizon = max(1, self.planned - step if self.planned else horizon)
         start = self.positions.first_unreached_step + self.ahead
@@ -375,9 +345,7 @@ class PartChooser:
         else:
             chosen = self._find_better_sizes(offers, step - compared_at, horizon)
         if chosen != sizes or self._holders(start) - offers.keys():
-            self._version += 1
-            self._author = self._me
-            self._add_divisions(_division(start, chosen))
+            self._announced.replace_from(start, chosen, self._me)
 
     def _find_better_sizes(self, offers: dict[int, Offer], steps: int, horizon: int) -> Sizes:
         """Give a newcomer a part at once. Other changes wait until all parts were timed."""
@@ -412,7 +380,7 @@ class PartChooser:
         positions = self.positions
         holders = self._holders(positions.step)
         is_orphan = bool(holders) and not holders & positions.peers.keys()
-        is_planned = not (self._stays_equal or self._is_near_end)
+        is_planned = not (self._announced.is_final or self._is_near_end)
         return is_orphan and is_planned and positions.step >= positions.lead
 
     @property
@@ -442,7 +410,3 @@ class PartChooser:
             return False  # it is in step, and nobody else has its samples
         lag = self.positions.lead - self.positions.step
         return lag * self.times.usual_s(self.grid.least) > BEHIND_S
-
-
-def _division(step: int, sizes: Sizes) -> Division:
-    return Division(step, tuple(sizes.get(each, 0) for each in range(max(sizes, default=-1) + 1)))

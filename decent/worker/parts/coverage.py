@@ -7,11 +7,11 @@ from decent.worker.parts.slices import BatchSlice
 from decent.worker.wire.messages import Slices
 
 TOLD = 4
-"""A report has so many of a worker's latest slices, so that few are missed between two reports."""
+"""A report has so many of a worker's latest parts, so that few are missed between two reports."""
 
 
 class Coverage:
-    """The slices of all workers, as far as worker `me` has heard of them."""
+    """The parts of all workers, as far as worker `me` has heard of them."""
 
     def __init__(self, me: int) -> None:
         self.latest: tuple[Slices, ...] = ()
@@ -22,7 +22,7 @@ class Coverage:
         self._known: dict[tuple[int, int], Slices] = {}  # by worker and first step
 
     def on_step(self, step: int, own: BatchSlice, items: int, steps: int = 1) -> None:
-        """Note this worker's slice of so many `items`, in the `steps` from `step` on."""
+        """Note this worker's part of so many `items`, in the `steps` from `step` on."""
         new = Slices(step, step + steps, round(own.low * items), round(own.high * items))
         earlier = [*self.latest]
         if earlier and earlier[-1][1:] == (step, new.low, new.high):

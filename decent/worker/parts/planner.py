@@ -54,7 +54,6 @@ def equal_sizes(grid: PartSizes, offers: Mapping[int, Offer]) -> Sizes:
 
 
 def usual_pace(offers: Mapping[int, Offer]) -> StepCost:
-    """Return the median of the paces that are known."""
     known = [each.pace for each in offers.values() if each.pace]
     return StepCost(*map(median_low, zip(*known, strict=True))) if known else PROPORTIONAL
 
@@ -70,7 +69,9 @@ class Option(NamedTuple):
 class Planner:
     """Compares the present sizes with others."""
 
-    def __init__(self) -> None:
+    def __init__(self, step: int) -> None:
+        self.compared: tuple[int, dict[int, Offer]] = step, {}
+        """the step and the offers for which it was last asked"""
         self._used: list[Sizes] = []
         self._lost_s = {False: 0.0, True: 0.0}  # against the best option without, and with a cost
 

@@ -31,7 +31,6 @@ class PeerPosition(NamedTuple):
 
 
 def expected_step_s(part: Part) -> float:
-    """Return the time of a step of the worker that reports `part`."""
     pace = part.offer.pace
     return pace.step_s(part.share) if pace else part.first_s * part.share
 
@@ -52,8 +51,11 @@ class Positions:
         """the difference from which a worker is far behind"""
         self._advanced: dict[int, tuple[int, float]] = {}  # each peer's step, and when it was new
 
+    def returned_among(self, peers: Mapping[int, PeerPosition]) -> set[int]:
+        """Return the `peers` that were known once, but not at the latest `update`."""
+        return (peers.keys() & self._advanced.keys()) - self.peers.keys()
+
     def update(self, peers: Mapping[int, PeerPosition], own: Part, now_s: float) -> None:
-        """Store the peers' reports, and compare them with this worker's `own`."""
         self.peers = peers
         self.lead = max([each.step for each in peers.values()], default=0)
         for worker, peer in peers.items():

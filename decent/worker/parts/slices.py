@@ -12,10 +12,10 @@ EVEN_COSTS = 1.1
 
 
 class BatchSlice(NamedTuple):
-    """A worker's slice of a batch, as fractions from 0 to 1.
+    """A worker's part of a batch, as fractions from 0 to 1.
 
-    All workers use the same `rounding` to convert the fractions to multiples of `unit`. A slice is
-    widened to `least` items, even if slices then overlap.
+    All workers use the same `rounding` to convert the fractions to multiples of `unit`. A part is
+    widened to `least` items, even if parts then overlap.
     """
 
     low: float = 0.0
@@ -29,7 +29,7 @@ class BatchSlice(NamedTuple):
         return self.high - self.low
 
     def to_indices(self, count: int) -> slice:
-        """Return this slice of `count` items. The last slice gets what does not fill a unit."""
+        """Return this part of `count` items. The last part gets what does not fill a unit."""
         units = count // self.unit
         least = math.ceil(self.least / self.unit)
         start, stop = (math.floor(each * units + self.rounding) for each in (self.low, self.high))
@@ -38,7 +38,7 @@ class BatchSlice(NamedTuple):
         return slice(start * self.unit, count if stop == units else stop * self.unit)
 
     def shrunk(self, count: int) -> BatchSlice:
-        """Return about three quarters of this slice of `count` items, even below `least`.
+        """Return about three quarters of this part of `count` items, even below `least`.
 
         Two items stay together if one is too few, as it is for batch norm.
         """
@@ -80,7 +80,7 @@ class PartSizes(NamedTuple):
         return PartSizes(self.items, unit * math.ceil(self.least / unit), unit, self.scale)
 
     def cut(self, start: float, size: float, step: int) -> BatchSlice:
-        """Return the slice of `size` items from `start` on, at `step`."""
+        """Return the part with `size` items from `start` on, at `step`."""
         rounding = 0.001 + 0.998 * (step * GOLDEN % 1) if self.scale > 1 else 0.499
         high = min(1.0, (start + size) / self.items)
         return BatchSlice(start / self.items, high, rounding, self.least // self.scale, self.unit)

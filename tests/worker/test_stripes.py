@@ -15,7 +15,7 @@ from decent.testing import Cluster, Pace, fault_scripts, kill, resume
 from decent.worker import Packet
 from decent.worker.codes import sparse
 from decent.worker.codes.common import UNIT
-from decent.worker.continuous import blocks, replica, sender
+from decent.worker.continuous import replica, sender, stripes
 from decent.worker.wire import messages as m
 
 from .common import examples
@@ -53,15 +53,15 @@ def mean_of_all_steps(n: int) -> Any:
 @given(st.integers(0, 300), st.integers(300, 4000), st.integers(12, 256))
 def test_all_workers_collect_about_as_many_values(full: int, last: int, workers: int) -> None:
     sizes = [4000] * full + [last]
-    count = blocks.blocks_per_piece(sizes, workers)
-    of_blocks = [size / count for size in sizes for _ in range(count)]
-    loads = [sum(of_blocks[worker::workers]) for worker in range(workers)]
+    count = stripes.stripes_per_piece(sizes, workers)
+    of_stripes = [size / count for size in sizes for _ in range(count)]
+    loads = [sum(of_stripes[worker::workers]) for worker in range(workers)]
     assert min(loads) > 0
     assert max(loads) <= 1.251 * sum(sizes) / workers
 
 
-def test_equal_pieces_give_each_worker_one_block() -> None:
-    assert blocks.blocks_per_piece([4000] * 4, 128) == 32
+def test_equal_pieces_give_each_worker_one_stripe() -> None:
+    assert stripes.stripes_per_piece([4000] * 4, 128) == 32
 
 
 def test_a_large_run_finds_the_rate_of_its_links_within_a_few_steps(
@@ -74,7 +74,7 @@ def test_a_large_run_finds_the_rate_of_its_links_within_a_few_steps(
         return min(peer.link.rate or 0.0 for peer in means(c.workers[0]).replica.live_peers)
 
     rate = rate_after_ten_steps()
-    monkeypatch.setattr("decent.worker.continuous.means.PROMPT_STATUSES", 0)
+    monkeypatch.setattr("decent.worker.continuous.statuses.PROMPT_STATUSES", 0)
     assert rate > 1.5 * rate_after_ten_steps() > 0
 
 
@@ -119,7 +119,7 @@ class TestWithFewWorkers:
         for worker in c.run(19.9).workers.values():
             np.testing.assert_array_equal(common_model(worker), taken)
 
-    def test_a_slow_collector_does_not_delay_its_block(self) -> None:
+    def test_a_slow_collector_does_not_delay_its_stripe(self) -> None:
         c = make(4, descend, paces=[Pace(STEP_S)] * 3 + [Pace(100 * STEP_S)])
         c.run(25.0)
         assert np.abs(common_model(c.workers[0]) - 1).max() < 0.3
@@ -129,14 +129,14 @@ class TestWithFewWorkers:
         c.run(5.0)
         worker = c.workers[0]
         own = means(worker).replica
-        block = own.blocks.of_piece(0)[0]
-        sent = sparse.encode(np.full(own.blocks.size(block), 100.0), 1.0, UNIT)
-        number = own.blocks.id_of(block)
+        stripe = own.stripes.of_piece(0)[0]
+        sent = sparse.encode(np.full(own.stripes.size(stripe), 100.0), 1.0, UNIT)
+        number = own.stripes.id_of(stripe)
         for each in (number, number, 0, 10**6):
             epoch = worker.peers[1].epoch
             message = m.Proposal(1, 0, epoch, own.history.root, 10**6, each, sent.layers)
             worker.receive(Packet(message, sent.payload), c.now_s)
-        np.testing.assert_allclose(own.sums.of_block[block].values, 100, atol=1)
+        np.testing.assert_allclose(own.stripes.sums[stripe].values, 100, atol=1)
         assert worker.context.stats.refused == 2
 
 
@@ -155,7 +155,7 @@ def test_what_a_round_sends_does_not_shrink_with_the_run() -> None:
         c.run(4.0)
         worker = c.workers[0]
         assert worker.context.stats.bytes_sent < 4.0 * worker.context.limits.bandwidth
-        sent[n] = [len(at) for at, _ in means(worker).replica.proposed.values()]
+        sent[n] = [len(at) for at, _ in means(worker).replica.own.proposed.values()]
     assert not sent[11]
     assert sent[24] == pytest.approx(sent[12], rel=0.25)
     assert sent[24][0] > 0.04 * 24_000
