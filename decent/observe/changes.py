@@ -20,7 +20,9 @@ def warn_of_changes(results: Sequence[WorkerResult], is_cut_short: bool = False)
 
     If a worker's run `is_cut_short`, unsent changes show a slow link only for those that merged.
     """
-    left_out = _workers_in_counter(results, "left_out")
+    left_out = workers_in_counter(results, "left_out")
+    suspects = [(each.get("stats") or {}).get("suspect") or {} for each in results]
+    frequent = {int(worker) for each in suspects for worker in each if each[worker] >= OFTEN}
     found = [
         f"worker {worker} changed the model far more than the other workers, so these changes "
         f"were left out. {CHECK}"
@@ -29,10 +31,9 @@ def warn_of_changes(results: Sequence[WorkerResult], is_cut_short: bool = False)
     found += [
         f"worker {worker} changed the model far more than the other workers. Its changes were "
         "used, because no majority showed which size is right. Compare the learning rates"
-        for worker in _frequent_outliers(results)
-        if worker not in left_out
+        for worker in sorted(frequent - {*left_out})
     ]
-    outdated = _workers_in_counter(results, "outdated")
+    outdated = workers_in_counter(results, "outdated")
     if outdated:
         found.append(
             f"{format_workers(outdated)} had far fewer steps to do than others, and ended early. "
@@ -61,11 +62,6 @@ def warn_of_changes(results: Sequence[WorkerResult], is_cut_short: bool = False)
     return found
 
 
-def left_out_of_merge(results: Sequence[WorkerResult]) -> list[int]:
-    """Return the workers that took part in the final merge, but whose models did not count."""
-    return _workers_in_counter(results, "weightless")
-
-
 def describe_missing_updates(result: WorkerResult) -> str:
     """Return an error message if a worker only ever sent its initial parameters; else ""."""
     if result.get("stale_since") != 0:
@@ -76,12 +72,7 @@ def describe_missing_updates(result: WorkerResult) -> str:
     )
 
 
-def _frequent_outliers(results: Sequence[WorkerResult]) -> list[int]:
-    counts = [(each.get("stats") or {}).get("suspect") or {} for each in results]
-    return sorted({int(worker) for each in counts for worker in each if each[worker] >= OFTEN})
-
-
-def _workers_in_counter(results: Sequence[WorkerResult], counter: str) -> list[int]:
+def workers_in_counter(results: Sequence[WorkerResult], counter: str) -> list[int]:
     """Return the worker ids that appear under `stats[counter]` in any of the results."""
     stats = [each.get("stats") or {} for each in results]
     return sorted({int(worker) for each in stats for worker in each.get(counter) or ()})

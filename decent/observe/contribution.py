@@ -53,10 +53,8 @@ def _local_steps(record: WorkerStatus | WorkerResult, otherwise: int | None) -> 
 
 def contribution_from_status(status: WorkerStatus) -> float | None:
     """Return the fraction of a running worker's steps that has reached other workers."""
-    result = status.get("result") or {}
-    return contribution(
-        _local_steps(status, status.get("step")), status, result.get("merged_among")
-    )
+    merged_among = (status.get("result") or {}).get("merged_among")
+    return contribution(_local_steps(status, status.get("step")), status, merged_among)
 
 
 def contribution_from_result(result: WorkerResult) -> float | None:
@@ -123,14 +121,12 @@ def warn_of_rare_exchanges(results: list[WorkerResult], method: MethodNames) -> 
 
 
 def _exchanges_of(result: WorkerResult) -> float:
-    """Return in how many whole exchanges or means a worker has taken part."""
     stats = result.get("stats") or {}
     exchanges = (stats.get("values_mixed") or 0) / (result.get("parameters") or 1)
     return float(exchanges + (stats.get("means") or 0))
 
 
 def _explain_low_contribution(result: WorkerResult) -> str:
-    """Return why a worker contributed little, and what to do."""
     stats = result.get("stats") or {}
     shared = int((stats or result).get("shared_steps") or 0)
     skipped = stats.get("skipped") or {}

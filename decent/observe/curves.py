@@ -75,23 +75,16 @@ def read_curves(run: Path) -> list[MetricCurve]:
 
 
 def _read_metric_logs(run: Path) -> Iterator[tuple[int | None, float, dict[str, Any]]]:
-    """Yield (worker, step, metrics) for each line of the run's metric logs."""
     files = RunFolder(run)
     for point in journal.read(files.curve, "curve", dict[str, Any]):
         yield None, point.pop("time", 0.0), point
     for worker in files.existing_workers():
         for point in journal.read(worker.metrics, "metrics", dict[str, Any]):
             step = point.pop("step", None)
-            prefix = _metric_prefix(point.pop("merged", None))
+            is_merged = point.pop("merged", None)
+            prefix = "" if is_merged is None else "merged_" if is_merged else "local_"
             if isinstance(step, int | float):  # a line about missing lines has no step
                 yield worker.me, step, {f"{prefix}{name}": value for name, value in point.items()}
-
-
-def _metric_prefix(merged: bool | None) -> str:
-    """Return a metric's name prefix: "merged_", "local_", or "" if `merged` is None."""
-    if merged is None:
-        return ""
-    return "merged_" if merged else "local_"
 
 
 def write_csv(runs: Sequence[Path], file: Path) -> None:

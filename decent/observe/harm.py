@@ -31,7 +31,6 @@ class HarmfulMachine(NamedTuple):
     others: float
 
     def describe(self) -> str:
-        """Return a warning that the machine's loss stays high, with advice to check its data."""
         return (
             f"{self.machine.label} probably harms the model. Its training loss stays at "
             f"{self.loss:.3g}, while the others' has fallen to {self.others:.3g}. Check its data "
@@ -39,7 +38,6 @@ class HarmfulMachine(NamedTuple):
         )
 
     def how_to_remove(self) -> str:
-        """Return instructions for the user on removing the harmful machine from the run."""
         if self.machine.here:
             return "That is this machine; Ctrl-C makes it leave"
         name = shlex.quote(self.machine.name)

@@ -115,6 +115,31 @@ def progress_line(
         yield tell
 
 
+class MachineWatch:
+    """Follows the machines of the run in `folder`, and prints which join, leave or seem harmful."""
+
+    def __init__(self, console: Console, folder: Path | None) -> None:
+        self.members: Sequence[MembershipRecord] = ()
+        self._console = console
+        self._folder = folder
+        self._due_s = -math.inf
+        self._news = machines.MembershipChanges()
+        self._accused = ""  # the id of the machine that was last named as harmful
+
+    def update(self, now_s: float) -> None:
+        if self._folder is None or now_s < self._due_s:
+            return
+        self._due_s = now_s + MACHINES_EVERY_S
+        self.members = read_machines(self._folder)
+        for sentence in self._news(self.members):
+            self._console.print(wrap_message(self._console, f"decent: {sentence}"), soft_wrap=True)
+        harmful = harm.find_harmful_machine(self.members)
+        if harmful and harmful.machine.state == "training" and harmful.machine.id != self._accused:
+            self._accused = harmful.machine.id
+            warning = f"warning: {harmful.describe()}. {harmful.how_to_remove()}"
+            self._console.print(warning, style="yellow", soft_wrap=True)
+
+
 class LiveView:
     """The live view of a run, while its `with` block is open. Call it with each new status.
 
@@ -134,11 +159,7 @@ class LiveView:
         self.open_lines: Sequence[Text] = ()
         self.is_plain = False
         """whether real workers use a method that `has_plain_view`; their statuses correct this"""
-        self._folder = folder
-        self._machines: Sequence[MembershipRecord] = ()
-        self._machines_s = -math.inf  # when they were read
-        self._news = machines.MembershipChanges()
-        self._accused = ""  # the id of the machine that was last named as harmful
+        self._machines = MachineWatch(console, folder)
         self._console = console
         self.title = title
         self._names = names
@@ -166,7 +187,7 @@ class LiveView:
         with self._guard:
             for method in (each["method"] for each in statuses if "method" in each):
                 self.is_plain = has_plain_view(method)
-            self._read_machines()
+            self._machines.update(self._clock())
             self._speed_text = self._speed(statuses)
             line = self._progress_text()
             new_state = line.partition(" ")[0] != self._printed.partition(" ")[0]
@@ -174,20 +195,6 @@ class LiveView:
                 self._gap_s = LINE_EVERY_S
             if new_state or self._clock() >= self._due_s:
                 self._print(line)
-
-    def _read_machines(self) -> None:
-        """Reload the list of machines, and print which have joined, left or seem harmful."""
-        if self._folder is None or self._clock() < self._machines_s + MACHINES_EVERY_S:
-            return
-        self._machines_s = self._clock()
-        self._machines = read_machines(self._folder)
-        for sentence in self._news(self._machines):
-            self._console.print(wrap_message(self._console, f"decent: {sentence}"), soft_wrap=True)
-        harmful = harm.find_harmful_machine(self._machines)
-        if harmful and harmful.machine.state == "training" and harmful.machine.id != self._accused:
-            self._accused = harmful.machine.id
-            warning = f"warning: {harmful.describe()}. {harmful.how_to_remove()}"
-            self._console.print(warning, style="yellow", soft_wrap=True)
 
     def _latest_table(self) -> RenderableType:
         """Render the workers' status table; return the previous table if rendering fails."""
@@ -202,12 +209,10 @@ class LiveView:
     def _describe_speedup(self) -> str:
         if any(each.get("state") == "merging" for each in self._statuses):
             return ""  # it falls until the merge is over
-        return sooner.describe_speedup(
-            sooner.first_speedup_estimate(self._statuses), len(self._statuses)
-        )
+        estimate = sooner.first_speedup_estimate(self._statuses)
+        return sooner.describe_speedup(estimate, len(self._statuses))
 
     def _describe(self) -> str:
-        """Summarise the workers' statuses for the progress line."""
         return describe_statuses(self._statuses, len(self._names), not self.is_plain)
 
     def _print(self, line: str) -> None:
@@ -224,7 +229,7 @@ class LiveView:
         rows = max(self._console.height - SPARE_LINES - len(bars), 1)
         elapsed = format_duration(self._clock() - self._start_s)
         title = Text.assemble((self.title, "bold"), (f" · {elapsed}", "dim"))
-        if not (statuses or self._machines):  # it is not known yet which workers there are
+        if not (statuses or self._machines.members):  # the workers are not known yet
             return Group(*bars, "", title, "", Text(self.note or "starting", "dim"))
         table = self._overview if self.is_plain else self._details
         return Group(*bars, "", title, "", *table(statuses, rows))
@@ -234,7 +239,8 @@ class LiveView:
         step = max((each.get("step") or 0 for each in statuses), default=0)
         planned = max((each.get("steps") or 0 for each in statuses), default=0)
         shown: list[Machine] = [
-            replace(each, step=step or each.step) if each.here else each for each in self._machines
+            replace(each, step=step or each.step) if each.here else each
+            for each in self._machines.members
         ]
         shown = shown or [machines.as_machine(self._name(each), each) for each in statuses]
         limits = []
@@ -256,8 +262,8 @@ class LiveView:
         for column in table.columns[2:3]:
             column.ratio = 1  # the progress bar takes all free space
         more: list[RenderableType] = []
-        if len(self._machines) > 1:
-            shown = sorted(self._machines, key=lambda each: each.state not in ACTIVE)
+        if len(self._machines.members) > 1:
+            shown = sorted(self._machines.members, key=lambda each: each.state not in ACTIVE)
             room = max(rows - len(statuses) - 5, 2)
             more += ["", machines.machines_table(shown, self._console.width, room)]
         if self._describe_speedup():
@@ -267,7 +273,7 @@ class LiveView:
     def _name(self, status: WorkerStatus) -> str:
         worker = status.get("worker", 0)
         return status.get("name") or (
-            self._names[worker] if worker < len(self._names or ()) else str(worker)
+            self._names[worker] if worker < len(self._names) else str(worker)
         )
 
     def _row(self, status: WorkerStatus) -> Row:
@@ -329,7 +335,8 @@ def describe_statuses(
     alive = [each for each in statuses if each not in (*dead, *left)]
     state = "left" if left else "dead"
     if alive or not statuses:
-        state = STATES[min(map(_state_rank, alive), default=0)]
+        states = [each.get("state") for each in alive]
+        state = STATES[min((STATES.index(k) if k in STATES else 0 for k in states), default=0)]
     if len(statuses) == 1 < workers:
         parts = [f"worker {statuses[0].get('worker')}"]
     else:
@@ -409,12 +416,6 @@ def _describe_wait(statuses: Sequence[WorkerStatus]) -> str:
         if seconds is None or seconds > SHORT_WAIT_S
     }
     return describe_wait(left_s)
-
-
-def _state_rank(status: WorkerStatus) -> int:
-    """Return the position of a worker's state in `STATES`."""
-    state = status.get("state")
-    return STATES.index(state) if state in STATES else 0
 
 
 def _describe_ideal_simulation(status: WorkerStatus) -> str:

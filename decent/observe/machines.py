@@ -125,7 +125,6 @@ class MembershipChanges:
         self._is_there: dict[str, bool] = {}  # by id
 
     def __call__(self, members: Sequence[MembershipRecord]) -> Iterator[str]:
-        """Yield a message for each machine that has come or gone since the last call."""
         for member in members:
             before = self._is_there.get(member.id)
             if member.here:

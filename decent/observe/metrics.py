@@ -34,7 +34,6 @@ class Metric(NamedTuple):
 
 
 def _status_getter(key: str) -> Callable[[WorkerStatus], Mapping[str, float | None]]:
-    """Return the function that takes the value of `key` from a status."""
     return lambda status: {"": cast(dict[str, Any], status).get(key)}
 
 

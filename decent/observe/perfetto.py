@@ -7,8 +7,11 @@ The format: "Trace Event Format" (Google, 2016).
 """
 
 from collections.abc import Iterator
+from itertools import chain
 from pathlib import Path
 from typing import Any
+
+import msgspec
 
 from decent.errors import ConfigError
 from decent.files.records import FaultRecord
@@ -32,13 +35,11 @@ def write_perfetto(run: Path, file: Path) -> int:
 
     Raises ConfigError if there is no trace, and DamagedFile for one that cannot be read.
     """
-    import msgspec
 
     if not any(worker.trace.exists() for worker in RunFolder(run).existing_workers()):
         check_run_folder(run)
-        message = f"{run} has no trace"
         remedy = "an ideal simulation and runtime.trace = false write none"
-        raise ConfigError(message, remedy=remedy)
+        raise ConfigError(f"{run} has no trace", remedy=remedy)
     count = 0
     separator = b'{"displayTimeUnit":"ms","traceEvents":[\n'
     with replacing_atomically(file) as temporary, temporary.open("wb") as out:
@@ -62,9 +63,7 @@ def convert_events(run: Path) -> Iterator[Dict]:
         here = {"pid": me, "tid": 0}
         yield {"ph": "M", "name": "process_name", "args": {"name": f"worker {me}"}, **here}
         yield {"ph": "M", "name": "process_sort_index", "args": {"sort_index": me}, **here}
-        for event in _step_events(read_events(run, me)):
-            yield {**event, **here}
-        for event in _exchange_events(run, me):
+        for event in chain(_step_events(read_events(run, me)), _exchange_events(run, me)):
             yield {**event, **here}
         for death in deaths:
             if death["worker"] == me and death["at_s"] is not None:
@@ -72,10 +71,7 @@ def convert_events(run: Path) -> Iterator[Dict]:
 
 
 def _step_events(trace: Iterator[Event]) -> Iterator[Dict]:
-    """Convert a worker's training steps and other non-exchange events to Perfetto events.
-
-    Steps become slices, and the other events become instants.
-    """
+    """Yield a worker's steps as Perfetto's slices, and its rare events as instants."""
     last: Event | None = None
     for event in trace:
         if event.event == "gradient":
@@ -84,7 +80,9 @@ def _step_events(trace: Iterator[Event]) -> Iterator[Dict]:
                 name = f"steps {first}–{event.steps}"
                 if first == event.steps:
                     name = f"step {first}"
-                yield {"ph": "X", "name": name, "cat": "steps", **_time_span(last.s, event.s)}
+                start = _microseconds(last.s)
+                duration = max(0, _microseconds(event.s) - start)
+                yield {"ph": "X", "name": name, "cat": "steps", "ts": start, "dur": duration}
             last = event
         elif event.event not in ROUTINE:
             about = {"peer": event.peer} if event.peer >= 0 else {}
@@ -94,7 +92,6 @@ def _step_events(trace: Iterator[Event]) -> Iterator[Dict]:
 
 
 def _exchange_events(run: Path, me: int) -> Iterator[Dict]:
-    """Yield two events for each exchange, its begin and its end."""
     for number, exchange in enumerate(find_exchanges(read_events(run, me))):
         name = f"exchange with worker {exchange.peer}"
         about = {"name": name, "cat": "exchange", "id": f"{me}-{number}"}
@@ -105,13 +102,6 @@ def _exchange_events(run: Path, me: int) -> Iterator[Dict]:
 
 def _instant_event(name: str, s: float) -> Dict:
     return {"ph": "i", "s": "p", "cat": "events", "name": name, "ts": _microseconds(s)}
-
-
-def _time_span(start_s: float, end_s: float) -> Dict:
-    return {
-        "ts": _microseconds(start_s),
-        "dur": max(0, _microseconds(end_s) - _microseconds(start_s)),
-    }
 
 
 def _microseconds(s: float) -> int:

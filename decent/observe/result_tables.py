@@ -68,23 +68,19 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
         limits.append(sooner.OF_STEPS)
     if gain := [*filter(None, [Text(describe_gain(summary), "bold"), *map(Text, limits)])]:
         parts += ["", *gain]
-    held_out = summary.get("held_out")
+    below: list[RenderableType] = []
     if has_metrics(summary):
-        parts.append(Padding(metrics_table(summary, width), (1, 0, 0, 0)))
-    if held_out:
-        parts.append(Padding(held_out_table(summary, held_out, width), (1, 0, 0, 0)))
+        below.append(metrics_table(summary, width))
+    if held_out := summary.get("held_out"):
+        below.append(held_out_table(summary, held_out, width))
     if sites.site_metrics(summary):
-        parts.append(Padding(sites_table(summary), (1, 0, 0, 0)))
-    ideal = summary.get("ideal")
-    if ideal:
-        parts.append(Padding(describe_final_metrics(ideal), (1, 0, 0, 0)))
+        below.append(sites_table(summary))
+    if ideal := summary.get("ideal"):
+        below.append(describe_final_metrics(ideal))
+    parts += [Padding(each, (1, 0, 0, 0)) for each in below]
+    account = describe_account(summary)
     work = "" if is_plain else describe_work(summary)
-    for line in (
-        describe_account(summary),
-        work,
-        describe_adapters(summary),
-        describe_relayed(summary),
-    ):
+    for line in account, work, describe_adapters(summary), describe_relayed(summary):
         if line:
             parts.append(Text(f"\n{line}", "dim"))
     if summary["interrupted"]:
@@ -278,11 +274,9 @@ def describe_duration(summary: Summary) -> str:
     text = wall if summary["script"] else f"{summary['steps']} steps in {wall}"
     if summary["interrupted"]:
         text = f"interrupted after {wall}"
-    ideal = summary.get("ideal")
-    if ideal is not None:
+    if (ideal := summary.get("ideal")) is not None:
         text += f", {ideal['events']:,} events, {ideal['events_per_s']:,.0f} per second"
-    virtual_s = summary.get("virtual_s")
-    if virtual_s is not None:
+    if (virtual_s := summary.get("virtual_s")) is not None:
         text += f", {virtual_s:.1f} s of virtual time"
     return text
 
@@ -293,7 +287,6 @@ def _shown_workers(workers: list[WorkerSummary]) -> list[WorkerSummary]:
 
 
 def _widest_table_that_fits(workers: list[WorkerSummary], width: int, in_pairs: bool) -> Table:
-    """Return the widest table of workers that fits, or the narrowest one."""
     shown = _shown_workers(workers)
     columns = _worker_columns(shown, in_pairs)
     unlimited = make_console(width=1000)

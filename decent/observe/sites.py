@@ -54,6 +54,7 @@ def metrics_table(summary: Summary, width: int = 1000) -> Table:
         merged += ", mean of all sites" if measured == among else f", at {format_workers(names)}"
     alone = compare.get("alone", {})
     isolated = compare.get("isolated", {})
+    ideal = compare.get("ideal", {})
     all_reduce = compare.get("all-reduce", {})
     synchronous = "synchronous all-reduce"
     if all_reduce.get("rate"):
@@ -65,11 +66,7 @@ def metrics_table(summary: Summary, width: int = 1000) -> Table:
         (merged, summary["merged"], "bold"),
         ("one machine alone, as many steps on all data", alone.get("merged"), "dim"),
         ("merged, without exchanges before", isolated.get("merged"), "dim"),
-        (
-            "ideal simulation, mean of the workers",
-            compare.get("ideal", {}).get("local_mean"),
-            "dim",
-        ),
+        ("ideal simulation, mean of the workers", ideal.get("local_mean"), "dim"),
         (synchronous, all_reduce.get("merged"), "dim"),
     ]
     known = [(label, metrics, style) for label, metrics, style in rows if metrics]
@@ -78,21 +75,16 @@ def metrics_table(summary: Summary, width: int = 1000) -> Table:
     table.box = None
     table.show_header = bool(names)
     for label, metrics, style in known:
-        table.add_row(
-            label, *(format_metric(name, metrics.get(name)) for name in names), style=style
-        )
+        cells = [format_metric(name, metrics.get(name)) for name in names]
+        table.add_row(label, *cells, style=style)
     if len(names) > len(known) and make_console(width=10**6).measure(table).maximum > width:
         table = make_table("", *(label for label, *_ in known))
         for column in table.columns[1:]:
             column.no_wrap = False
         for name in names:
             table.add_row(name, *(format_metric(name, each.get(name)) for _, each, _ in known))
-    if (
-        summary["task"] == "digits"
-        and summary["method"] == "network"
-        and len(among) > 1
-        and not compare
-    ):
+    is_example = summary["task"] == "digits" and summary["method"] == "network"
+    if is_example and len(among) > 1 and not compare:
         table.caption = "--compare adds each worker trained alone"
         table.caption_justify = "left"
     return table

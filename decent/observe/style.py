@@ -110,6 +110,11 @@ def panels(columns: int, rows: int = 1, width: float = 4.2, height: float = 3.3)
     return figure, figure.subplots(rows, columns)
 
 
+def colour_of(number: int) -> str:
+    """Return the colour of the line with this number. They repeat when all are used."""
+    return CYCLE[number % len(CYCLE)]
+
+
 def legend_above(axes: Any) -> None:
     """Put the legend above a figure's only axes, where it has the whole width and hides no data."""
     handles, labels = axes.get_legend_handles_labels()

@@ -83,7 +83,8 @@ def summarise(
     """
     script = list(script or config.script.words) or None
     faults = [*(outcome.get("faults") or []), *find_faults(outcome, config.apart)]
-    results = {result["id"]: result for result in outcome.get("results") or []}
+    reported = outcome.get("results") or []
+    results = {result["id"]: result for result in reported}
     planned = max((result.get("planned") or 0 for result in results.values()), default=0)
     if config.script.is_set and config.topology.rate == "auto" and planned:
         topology = config.make_topology(planned)  # the rates depend on the script's steps
@@ -102,13 +103,13 @@ def summarise(
     if method["codec"] != "sign":  # whose rates are only upper bounds
         notices += _exchange_rate_warning(outcome, graph)
     if method["dynamics"] == "dadao":
-        notices += _warn_of_skipped_contacts(_reported_results(outcome))
-    notices += contribution.warn_of_rare_exchanges(_reported_results(outcome), method)
+        notices += _warn_of_skipped_contacts(reported)
+    notices += contribution.warn_of_rare_exchanges(reported, method)
     if "compressor" in method:
         errors = [(each.get("stats") or {}).get("compressor_error", 0) for each in results.values()]
         notices += filter(None, [describe_large_error(method["compressor"], max([0, *errors]))])
     here = {me for each in outcome.get("machines", []) if each["here"] for me in each["workers"]}
-    account = account_for(_reported_results(outcome), here)
+    account = account_for(reported, here)
     notices += warn_of_second_model(account, outcome.get("merged_among") or [])
     most_steps = max((each.get("steps") or 0 for each in results.values()), default=0)
     notices += warn_of_losses(account, most_steps, method["averaging"])
@@ -130,7 +131,7 @@ def summarise(
         "local_mean": _mean_metrics([each.get("metrics") or {} for each in results.values()]),
         "merged": dict(outcome.get("merged") or {}),
         "merged_among": list(outcome.get("merged_among") or []),
-        "left_out": changes.left_out_of_merge(_reported_results(outcome)),
+        "left_out": changes.workers_in_counter(reported, "weightless"),
         "held_out": next(filter(None, held_out), None),
         "data_seen": min(
             (each["data_seen"] for each in results.values() if "data_seen" in each), default=None
@@ -225,8 +226,9 @@ def _method_and_graph(
 ) -> tuple[MethodNames, TopologySummary]:
     """Return the averaging method and topology that the run really used. A script or a round-based
     method may have replaced those of the configuration."""
-    reports: list[Outcome | WorkerResult] = [outcome, *_reported_results(outcome)]
-    method = next((each["method"] for each in _reported_results(outcome) if "method" in each), None)
+    results = outcome.get("results") or []
+    reports: list[Outcome | WorkerResult] = [outcome, *results]
+    method = next((each["method"] for each in results if "method" in each), None)
     method = method or planned_method(config)
     graph = next((each["topology"] for each in reports if "topology" in each), None)
     return method, graph or summarise_topology(method["graph"], topology)
@@ -284,7 +286,6 @@ def _summarise_worker(me: int, name: str, alive: bool, result: WorkerResult) -> 
 
 
 def _mean_metrics(metrics: Sequence[Mapping[str, float]]) -> Figures:
-    """Return the mean of each metric over the workers that have it."""
     names = dict.fromkeys(name for each in metrics for name in each)
     return {name: fmean(each[name] for each in metrics if name in each) for name in names}
 
@@ -311,18 +312,17 @@ def find_faults(outcome: Outcome, apart: bool = False) -> list[FaultRecord]:
     """
     interrupted = outcome.get("interrupted")
     failed = {fault["worker"] for fault in outcome.get("faults") or []}
-    ended = [result for result in _reported_results(outcome) if result["id"] not in failed]
+    here = outcome.get("results") or []
+    ended = [result for result in here if result["id"] not in failed]
     found = []
     if not interrupted:
         for result in ended:
-            what = _describe_bad_exit(result, apart) or _describe_missing_exchanges(
-                result, len(ended)
-            )
+            what = _describe_bad_exit(result, apart)
+            what = what or _describe_missing_exchanges(result, len(ended))
             what = what or changes.describe_missing_updates(result)
             if what:
                 found.append(_make_fault(result["id"], what))
     found += _model_file_faults(outcome)
-    here = _reported_results(outcome)
     all_left = bool(here) and all(result.get("ended") == "left" for result in here)
     merges = not (apart or interrupted or all_left)
     if merges and not (found or failed or outcome.get("merged_among")):
@@ -356,11 +356,6 @@ def _describe_same_faults(summary: Summary, faults: list[FaultRecord]) -> str:
     return text
 
 
-def _reported_results(outcome: Outcome) -> list[WorkerResult]:
-    """Return the results of the workers that have reported any."""
-    return outcome.get("results") or []
-
-
 def _make_fault(worker: int | None, what: str) -> FaultRecord:
     return {"worker": worker, "at_s": None, "what": what}
 
@@ -369,9 +364,7 @@ def _describe_bad_exit(result: WorkerResult, apart: bool) -> str:
     """Return an error message if a worker ended wrongly, such as without merging; else ""."""
     steps = result.get("steps") or 0
     planned = result.get("planned")
-    after = (
-        f"after {steps} of {planned} steps" if planned else f"after {format_count(steps, 'step')}"
-    )
+    done = f"{steps} of {planned} steps" if planned else format_count(steps, "step")
     if not result.get("saved"):
         model = "its model was not saved"
     elif apart:
@@ -384,9 +377,9 @@ def _describe_bad_exit(result: WorkerResult, apart: bool) -> str:
         "it was not merged. If it starts another program that trains, launch that script or "
         "notebook itself. If it trains in another way, or its code mentions Gossip without "
         f"creating one, add these lines:\n{LINES_TO_ADD}",
-        "unsaid": f"exited {after} without cleaning up, as os._exit() does; {model}",
-        "training": f"ended {after} without calling gossip.merge(); {model}",
-        "merging": f"left gossip.merge() {after}, before the merge was complete; {model}",
+        "unsaid": f"exited after {done} without cleaning up, as os._exit() does; {model}",
+        "training": f"ended after {done} without calling gossip.merge(); {model}",
+        "merging": f"left gossip.merge() after {done}, before the merge was complete; {model}",
         "merged": no_steps,
         "apart": no_steps,
     }
@@ -409,18 +402,16 @@ def _describe_missing_exchanges(result: WorkerResult, workers: int) -> str:
 
 
 def _completed_exchanges(stats: dict[str, Any]) -> float:
-    """Return how many pairwise exchanges and averaging rounds a worker has completed."""
     return sum(float(stats.get(kind) or 0) for kind in ("completed", "answered", "means"))
 
 
 def _planned_exchanges(stats: dict[str, Any]) -> int:
-    """Return how many exchanges a worker's schedule has asked it to start."""
     return int((stats.get("started") or 0) + sum((stats.get("skipped") or {}).values()))
 
 
 def _model_file_faults(outcome: Outcome) -> Iterator[FaultRecord]:
     """Yield a fault if there are several merged models, and for each that was not written."""
-    results = _reported_results(outcome)
+    results = outcome.get("results") or []
     files = sets.result_files(each.get("merged_among") or [] for each in results)
     if len(files) > 1:
         parts = "; ".join(f"{name} of {format_workers(among)}" for name, among in files.items())
@@ -447,17 +438,17 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
     found: list[str] = []
     readers: dict[str, list[int]] = {}  # digest of a first batch → workers
     others_left = _others_have_left(outcome)
-    died = _dead_workers(outcome)
-    survivors = [each for each in _reported_results(outcome) if each["id"] not in died]
-    for each in _reported_results(outcome):
+    results = outcome.get("results") or []
+    died = {each["worker"] for each in outcome.get("faults") or [] if each.get("at_s") is not None}
+    survivors = [each for each in results if each["id"] not in died]
+    for each in results:
         steps = each.get("steps") or 0
         planned = each.get("planned") or 0
         is_intended = each.get("stopped_by_script")
         if each.get("ended") == "merged" and 0 < steps < planned and not is_intended:
             found.append(_describe_early_merge(each, steps, planned))
-        found += filter(
-            None, [contribution.describe_slow_workers(each.get("stats") or {}, each["id"])]
-        )
+        if slow := contribution.describe_slow_workers(each.get("stats") or {}, each["id"]):
+            found.append(slow)
         if each.get("ended") == "left":
             found.append(_describe_departure(each))
         has_met_others = bool((each.get("stats") or {}).get("round_trips_s"))
@@ -482,9 +473,7 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
                 f"{format_workers(ids)} read the same first batch. If all their data is the same, "
                 "exchanging models is useless; decent.shard(loader) gives each worker its own part"
             )
-    found += dict.fromkeys(
-        text for each in _reported_results(outcome) for text in each.get("notices", [])
-    )
+    found += dict.fromkeys(text for each in results for text in each.get("notices", []))
     for because in dict.fromkeys(each.get("whole_because") for each in survivors):
         if because:
             found.append(
@@ -492,14 +481,14 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
             )
     if not (died or "failed" in _states_of_other_machines(outcome)):
         found += _warn_of_unseen_data(survivors)
-    found += _warn_of_different_datasets(_reported_results(outcome))
+    found += _warn_of_different_datasets(results)
     is_cut_short = bool(
         outcome.get("interrupted")
         or died
         or any(each.get("ended") in EARLY_ENDS for each in survivors)
         or KNOWN_ENDS & _states_of_other_machines(outcome)
     )
-    found += changes.warn_of_changes(_reported_results(outcome), is_cut_short)
+    found += changes.warn_of_changes(results, is_cut_short)
     if not (apart or is_cut_short):
         found += _warn_of_few_exchanges(outcome)
     return found
@@ -507,7 +496,7 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
 
 def _warn_of_few_exchanges(outcome: Outcome) -> list[str]:
     """Return a warning if little of the workers' training has reached the others."""
-    results = _reported_results(outcome)
+    results = outcome.get("results") or []
     stats = [each["stats"] for each in results if each.get("stats")]
     if len(stats) > 1 and not any(map(_completed_exchanges, stats)):
         due = sum(map(_planned_exchanges, stats))
@@ -526,11 +515,6 @@ def _warn_of_few_exchanges(outcome: Outcome) -> list[str]:
     return _warn_if_trained_alone(results) or contribution.warn_of_low_contribution(results)
 
 
-def _dead_workers(outcome: Outcome) -> set[int | None]:
-    """Return the workers whose process has ended with an error, or was killed."""
-    return {each["worker"] for each in outcome.get("faults") or [] if each.get("at_s") is not None}
-
-
 def _states_of_other_machines(outcome: Outcome) -> set[str]:
     return {each["state"] for each in outcome.get("machines", []) if not each["here"]}
 
@@ -546,7 +530,6 @@ def _describe_early_merge(result: WorkerResult, steps: int, planned: int) -> str
 
 
 def _warn_of_unseen_data(results: list[WorkerResult]) -> list[str]:
-    """Return a warning if the run has trained on less of the data than was planned."""
     for each in results:
         if each.get("data_seen", 1.0) < MOST_DATA * each.get("data_planned", 0.0):
             return [
@@ -573,7 +556,7 @@ def _warn_of_different_datasets(results: list[WorkerResult]) -> list[str]:
 
 def _others_have_left(outcome: Outcome) -> bool:
     """Return whether all workers but one are known to have ended before the run did."""
-    results = _reported_results(outcome)
+    results = outcome.get("results") or []
     remaining = [each for each in results if each.get("ended") not in EARLY_ENDS]
     others = _states_of_other_machines(outcome)
     if len(remaining) != 1 or others & {"lost", "silent"}:
@@ -593,7 +576,6 @@ def _warn_if_trained_alone(results: list[WorkerResult]) -> list[str]:
 
 
 def _describe_departure(result: WorkerResult) -> str:
-    """Describe when a worker left the run, and with which peers it exchanged before leaving."""
     if not result["steps"]:
         return f"worker {result['id']} took no part, because it had not finished its first step"
     text = f"worker {result['id']} left the run after {format_count(result['steps'], 'step')}"
@@ -620,7 +602,7 @@ def _exchange_rate_warning(outcome: Outcome, graph: TopologySummary) -> list[str
 
     Far means by more than a fifth, and by more than chance explains.
     """
-    results = _reported_results(outcome)
+    results = outcome.get("results") or []
     complete = len(results) == graph["n"]
     if not complete or outcome.get("faults") or outcome.get("restarts"):
         return []

@@ -66,9 +66,8 @@ def render_topology(
     rows = describe_topology(topology)
     if parameters is not None:
         taken_s, rate = exchange_times(topology, parameters, step_s)
-        rows["duration of an exchange"] = (
-            f"{_format_range(taken_s)} s, for {parameters:,.0f} parameters"
-        )
+        seconds = _format_range(taken_s)
+        rows["duration of an exchange"] = f"{seconds} s, for {parameters:,.0f} parameters"
         rows["recommended rate"] = f"{rate:.2g} models sent per worker and step of {step_s:g} s"
     table = make_label_table(rows)
     drawing = draw_rate_matrix(topology)
@@ -112,14 +111,11 @@ def describe_topology(topology: Topology) -> dict[str, str]:
                 rows[FIGURES[key]] = f"{known[key]:.4g}"
     if topology.links:
         bandwidths = [link.bandwidth_bps / 1e6 for link in topology.links if link.bandwidth_bps]
-        rows["round trip"] = (
-            f"{_format_range([2e3 * link.latency_s for link in topology.links])} ms"
-        )
+        round_trips = [2e3 * link.latency_s for link in topology.links]
+        rows["round trip"] = f"{_format_range(round_trips)} ms"
         rows["bandwidth"] = f"{_format_range(bandwidths)} Mbit/s" if bandwidths else "unlimited"
-        relayed = [
-            edge for edge, link in zip(topology.edges, topology.links, strict=True) if link.relayed
-        ]
-        if relayed:
+        links = zip(topology.edges, topology.links, strict=True)
+        if relayed := [edge for edge, link in links if link.relayed]:
             rows["through a relay"] = _list_edges(topology, relayed)
         if topology.relay_bps:
             rows["bandwidth of the relay"] = f"{topology.relay_bps / 1e6:.4g} Mbit/s"
@@ -144,10 +140,7 @@ def _format_range(values: Sequence[float]) -> str:
 
 
 def draw_rate_matrix(topology: Topology) -> str:
-    """Return the matrix of rates as text, with a darker shade for a higher rate.
-
-    Returns an empty string if the topology is too large.
-    """
+    """Return the matrix of rates as text, darker for a higher rate; empty if it is too large."""
     if topology.n > LARGEST_SKETCH:
         return ""
     fastest = max(topology.rates, default=0.0)
@@ -212,7 +205,6 @@ def render_comparison(optimum: Optimum) -> RenderableType:
 
 
 def _edges_by_rate_table(topology: Topology) -> Table:
-    """Return a table of the edges grouped by exchange rate, the highest first."""
     groups: dict[str, list[Edge]] = {}
     for edge, rate in zip(topology.edges, topology.rates, strict=True):
         groups.setdefault(f"{rate:.3g}", []).append(edge)
@@ -227,7 +219,6 @@ def _edges_by_rate_table(topology: Topology) -> Table:
 
 
 def _borderless_table(*headings: str) -> Table:
-    """Return an empty table without lines."""
     table = make_table(*headings)
     table.box = None
     return table

@@ -110,9 +110,7 @@ def find_exchanges(trace: Iterable[Event]) -> Iterator[TracedExchange]:
                 exchange = TracedExchange(event.peer, event.seq, event.s, event.s)
                 latest[event.peer] = exchange
             exchange.unanswered.add(event.chunk)
-        elif (
-            exchange is not None and exchange.seq == event.seq and event.event in ("apply", "fault")
-        ):
+        elif exchange and exchange.seq == event.seq and event.event in ("apply", "fault"):
             exchange.end_s = event.s
             exchange.t = event.t
             if event.squared is not None:

@@ -33,9 +33,8 @@ def how_to_merge(outcome: Outcome, apart: bool = False) -> str | None:
         why = f"{format_workers(unmerged)} ended before the merge"
     elsewhere = [me for me in results if results[me].get("saved") and me not in saved]
     if elsewhere:
-        why += (
-            f"; the models of {format_workers(elsewhere)} are in the run folders on other machines"
-        )
+        others = format_workers(elsewhere)
+        why += f"; the models of {others} are in the run folders on other machines"
     folder = Path(outcome["folder"])
     if len(saved) == 1:
         return f"{why}. The model is saved in {RunFolder(folder).worker(saved[0]).model}"

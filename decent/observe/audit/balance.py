@@ -124,9 +124,8 @@ def audit(entries: Mapping[int, Iterable[Entry]], elsewhere: Collection[int] = (
     report.updates = _count_updates(ledgers)
     report.findings.sort(key=lambda finding: finding.s)
     if spaces:
-        _check_sum_of_states(
-            ledgers, conserved_projection(np.zeros_like(spaces[0]), *spaces), report
-        )
+        space = conserved_projection(np.zeros_like(spaces[0]), *spaces)
+        _check_sum_of_states(ledgers, space, report)
     return report
 
 
@@ -152,9 +151,8 @@ def _check_chunk(key: ChunkKey, ledgers: Ledgers, edge: EdgeBalance, report: Aud
     chunks = {ledger.worker: ledger.chunks[key] for ledger in ends if key in ledger.chunks}
     moved = [recorded.moved for recorded in chunks.values()]
     edge.largest = max(edge.largest, largest_magnitude(moved))
-    why = _why_one_sided(key, ledgers) if len(chunks) == 1 else ""
     first = next(iter(chunks.values()))
-    if why:
+    if len(chunks) == 1 and (why := _why_one_sided(key, ledgers)):
         edge.one_sided += 1
         report.one_sided.append(OneSidedChunk(key, first.s, largest_magnitude(moved), why))
         return
@@ -184,7 +182,6 @@ def _why_one_sided(key: ChunkKey, ledgers: Ledgers) -> str:
 
 
 def _describe_disagreement(key: ChunkKey, chunks: dict[int, RecordedChunk]) -> str:
-    """Describe how two workers' records of the same exchanged chunk differ."""
     if len(chunks) == 1:
         [there] = chunks
         [here] = {*key[:2]} - {there}
@@ -206,29 +203,24 @@ def _check_merges(ledgers: Ledgers) -> Iterator[Finding]:
 
     If some ledgers lack the model before the merge, compare the merged models with each other.
     """
-    merges = {
-        ledger.worker: ledger.merge for ledger in ledgers.values() if ledger.merge is not None
-    }
+    merges = {each.worker: each.merge for each in ledgers.values() if each.merge is not None}
     for among in sorted({tuple(each.among) for each in merges.values()}):
         inside = {me: each for me, each in merges.items() if tuple(each.among) == among}
-        parts = list(inside.values())
-        weights = [each.weight for each in parts] if inside.keys() == {*among} else None
+        recorded = list(inside.values())
+        weights = [each.weight for each in recorded] if inside.keys() == {*among} else None
         if weights is not None and not sum(weights) > 0:
-            yield Finding(
-                f"the merge of workers {among} has only weights of 0", [*among], parts[0].s
-            )
+            what = f"the merge of workers {among} has only weights of 0"
+            yield Finding(what, [*among], recorded[0].s)
             continue
-        values = [each.contributed if weights else each.after for each in parts]
+        values = [each.contributed if weights else each.after for each in recorded]
         mean = np.average(values, axis=0, weights=weights)
         eps = max(ledger.eps for ledger in ledgers.values())
-        bound = SLACK * eps * max(each.size for each in parts) * (len(among) + 1)
+        bound = SLACK * eps * max(each.size for each in recorded) * (len(among) + 1)
         for me, each in inside.items():
             off = largest_magnitude(each.after - mean)
             if not off <= bound:
-                what = (
-                    f"worker {me}: its merged model is not the mean of {len(among)} workers' models"
-                )
-                yield Finding(what, [me], each.s, off, bound)
+                what = f"its merged model is not the mean of {len(among)} workers' models"
+                yield Finding(f"worker {me}: {what}", [me], each.s, off, bound)
 
 
 def _check_averaging_rounds(ledgers: Ledgers) -> Iterator[Finding]:
@@ -240,9 +232,8 @@ def _check_averaging_rounds(ledgers: Ledgers) -> Iterator[Finding]:
     eps = max(ledger.eps for ledger in ledgers.values())
     for (number, among), each in told.items():
         whole = sum(mean.weight for mean in each.values()) or 1.0
-        off = largest_magnitude(
-            np.sum([mean.weight / whole * mean.moved for mean in each.values()], axis=0)
-        )
+        moved = [mean.weight / whole * mean.moved for mean in each.values()]
+        off = largest_magnitude(np.sum(moved, axis=0))
         # a worker that has diverged meanwhile, or was left out, says nothing about the rounding
         sizes = [mean.size for mean in each.values() if mean.weight and np.isfinite(mean.size)]
         bound = SLACK * eps * max(sizes, default=np.inf) * (len(among) + 1)
@@ -279,7 +270,7 @@ def _check_updates(ledgers: Ledgers) -> Iterator[Finding]:
                 yield Finding(what, [worker, ledger.worker], entry.s, off, bound)
 
 
-def _round_preserves_model_sum(mean: MeanEntry, closed: Ledgers) -> bool:
+def _preserves_sum(mean: MeanEntry, closed: Ledgers) -> bool:
     """Return whether an averaging round is expected to preserve the sum of the models.
 
     It is if all its workers have recorded it in complete ledgers, with equal weights.
@@ -309,16 +300,10 @@ def _check_sum_of_states(ledgers: Ledgers, space: Sums, report: AuditReport) -> 
             for key, recorded in ledger.chunks.items()
             if key.chunk in ledger.kept and (key in excused or not closed.keys() >= {*key.ends})
         ]
-        moved = (
-            ledger.last.held
-            - ledger.opened.held
-            - ledger.steps
-            - ledger.checksum_change_of_chunks(outside)
-        )
-        lost = [
-            each for each in ledger.means.values() if not _round_preserves_model_sum(each, closed)
-        ]
-        moved -= ledger.checksum_change_of_means(lost)
+        lost = [each for each in ledger.means.values() if not _preserves_sum(each, closed)]
+        moved = ledger.last.held - ledger.opened.held - ledger.steps
+        moved -= ledger.checksum_change(outside)
+        moved -= ledger.checksum_change(lost)
         total += combinations @ moved
         report.bound += ledger.bound
     slots = next(iter(ledgers.values())).opened.slots

@@ -44,7 +44,6 @@ def check_files(run: Path, ledgers: Ledgers) -> Iterator[Finding | SkippedCheck]
 
 
 def _check_digests(run: Path) -> Iterator[Finding]:
-    """Yield files that are missing, or differ from their digests."""
     for file in sorted(run.rglob(f"*{digests.SUFFIX}")):
         path = file.with_name(file.name.removesuffix(digests.SUFFIX))
         try:
@@ -94,7 +93,6 @@ def _check_workers(run: Path, ledgers: Ledgers, results: Results) -> Iterator[Fi
 
 
 def _count_workers(run: Path) -> int | None:
-    """Return how many workers the run had, or None if there is no configuration."""
     config = RunFolder(run).config
     if not config.is_file():
         return None
@@ -118,7 +116,6 @@ def _describe_activity(me: int, ledgers: Ledgers, results: Results) -> str:
 def _check_single_merge(
     merges: Mapping[WorkerEpoch, MergeEntry], results: Results
 ) -> Iterator[Finding]:
-    """Yield a finding if there are several merged models."""
     told = [sorted(merge.among) for merge in merges.values()]
     told += [sorted(each.merged_among) for each in results.values() if each.merged_among]
     sets = sorted({tuple(each) for each in told}, key=len, reverse=True)

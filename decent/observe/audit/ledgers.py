@@ -88,8 +88,7 @@ class SkippedCheck(str):
 
 
 class WorkerLedger:
-    """One worker's log of changes to its model, until a restart. It is `closed` if it is
-    complete."""
+    """One worker's log of changes to its model until a restart; `closed` if it is complete."""
 
     def __init__(self, opened: schema.Opened) -> None:
         self.opened = opened
@@ -139,18 +138,9 @@ class WorkerLedger:
             case schema.Gap():
                 self.gaps += 1
 
-    def checksum_change_of_chunks(self, chunks: Iterable[RecordedChunk]) -> Sums:
-        """Return how these chunks changed the checksums of the S state buffers, as [S, PROBES]."""
-        return sum(
-            (np.outer(recorded.mix, recorded.moved) for recorded in chunks),
-            np.zeros_like(self.steps),
-        )
-
-    def checksum_change_of_means(self, means: Iterable[schema.MeanEntry]) -> Sums:
-        """Return how these averaging rounds changed the checksums of the state buffers."""
-        return self.checksum_change_of_chunks(
-            RecordedChunk(each.s, each.mix, each.size, each.moved) for each in means
-        )
+    def checksum_change(self, changes: Iterable[RecordedChunk | schema.MeanEntry]) -> Sums:
+        """Return how chunks or means changed the checksums of the S slots, as [S, PROBES]."""
+        return sum((np.outer(each.mix, each.moved) for each in changes), np.zeros_like(self.steps))
 
     def _chunk_key(self, entry: schema.Chunks, mine: bool, chunk: int) -> ChunkKey:
         initiator, responder = (self.worker, entry.peer) if mine else (entry.peer, self.worker)
@@ -197,13 +187,9 @@ class WorkerLedger:
         if not off <= bound:
             what = f"{where}, chunk {worst.chunk}: {self._probable_cause(entry, bound)}"
             yield Finding(what, [self.worker], entry.s, off, bound)
-        moved = (
-            entry.expected
-            - last.held
-            - entry.steps
-            - self.checksum_change_of_chunks(self._since.values())
-        )
-        moved -= self.checksum_change_of_means([*self.means.values()][self._means :])
+        moved = entry.expected - last.held - entry.steps
+        moved -= self.checksum_change(self._since.values())
+        moved -= self.checksum_change([*self.means.values()][self._means :])
         off, bound = largest_magnitude(entry.conserved @ moved), self._rounding_bound(entry)
         if not off <= bound and self.gaps == self._gaps:
             what = f"{where}: its state has changed more than the exchanges in its ledger explain"
@@ -215,7 +201,7 @@ class WorkerLedger:
             return "its state is not finite"
         off = entry.conserved @ entry.worst.off
         for key, recorded in self._since.items():
-            moved = entry.conserved @ self.checksum_change_of_chunks([recorded])
+            moved = entry.conserved @ self.checksum_change([recorded])
             near = bound + 1e-3 * largest_magnitude(moved)
             if key.chunk != entry.worst.chunk or largest_magnitude(moved) <= 2 * bound:
                 continue
@@ -284,8 +270,6 @@ def read_entries(run: Path) -> dict[int, list[Entry]]:
     if not any(found.values()):
         check_run_folder(run)
         message = f"{run} has no ledger, so it cannot be audited"
-        remedy = (
-            "a single worker, an ideal simulation, --record and runtime.ledger = false write none"
-        )
-        raise InputError(message, remedy=remedy)
+        without = "a single worker, an ideal simulation, --record and runtime.ledger = false"
+        raise InputError(message, remedy=f"{without} write none")
     return found

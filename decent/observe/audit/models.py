@@ -41,8 +41,7 @@ Merges = Mapping[WorkerEpoch, MergeEntry]
 
 
 def check_models(run: Path, ledgers: Ledgers, merges: Merges) -> Found:
-    """Yield a finding for each model that does not match the ledgers. Raises DamagedFile for an
-    unreadable file."""
+    """Yield a finding for each model that does not match the ledgers. Raises DamagedFile."""
     for path in sorted(run.glob("merged*.safetensors")):
         yield from _check_merged_model(run, path, ledgers, merges)
     for worker in RunFolder(run).existing_workers():
@@ -60,14 +59,13 @@ def _check_merged_model(run: Path, path: Path, ledgers: Ledgers, merges: Merges)
         if ledgers and all(ledger.closed for ledger in ledgers.values()):
             yield Finding(f"{name} exists, but no ledger contains a merge")
         return
+    skipped = f"{name} was not compared"
     if ADAPTERS in _read_metadata(path):
-        yield SkippedCheck(f"{name} was not compared: the ledgers have the mean of the factors")
+        yield SkippedCheck(f"{skipped}: the ledgers have the mean of the factors")
         return
     opened = ledgers[next(iter(merges))].opened
     if opened.chunk is None:
-        yield SkippedCheck(
-            f"{name} was not compared: the ledgers do not record the size of a chunk"
-        )
+        yield SkippedCheck(f"{skipped}: the ledgers do not record the size of a chunk")
         return
     vector = _read_parameters(path)
     sums = _model_checksums(run, opened, vector)
@@ -78,9 +76,7 @@ def _check_merged_model(run: Path, path: Path, ledgers: Ledgers, merges: Merges)
     if vector.ordered or _is_parameter_order_right(run, opened, merges):
         yield Finding(f"{name} is not the mean in the ledgers", off=off, bound=bound)
     else:
-        yield SkippedCheck(
-            f"{name} was not compared: it does not record the order of its parameters"
-        )
+        yield SkippedCheck(f"{skipped}: it does not record the order of its parameters")
 
 
 def _model_checksums(run: Path, opened: Opened, vector: _FlatParameters) -> Sums:
@@ -168,6 +164,5 @@ def _read_parameters(path: Path) -> _FlatParameters:
 
 
 def _parameter_sort_key(name: str) -> list[tuple[int, str]]:
-    """Return the key by which the names of parameters are sorted into their usual order."""
     parts = ["" if part == "weight" else part for part in name.split(".")]
     return [(int(part), "") if part.isdecimal() else (0, part) for part in parts]

@@ -57,9 +57,8 @@ def summarise(report: AuditReport) -> str:
         chunks = format_count(len(report.one_sided), "chunk")
         parts.append(f"{chunks} mixed by one worker only, as allowed")
     if report.gaps:
-        parts.append(
-            f"entries are missing at {format_workers(report.gaps)}, which could not write them"
-        )
+        workers = format_workers(report.gaps)
+        parts.append(f"entries are missing at {workers}, which could not write them")
     if report.incomplete:
         parts.append(f"incomplete ledgers of {format_workers(report.incomplete)}")
     parts += report.unchecked

@@ -83,6 +83,7 @@ def draw_figure(
         grid = [[(case, xs[0], y) for y in ys] for case in cases]
     else:
         grid = [[(case, x, y) for x in xs] for case, y in product(cases, ys)]
+    sent = [each for run in runs if (each := run.total.bytes)]
     columns = len(grid[0])
     width = COLUMN if columns == 1 else PAGE
     with style.use_plot_style(style.PAPER):
@@ -101,7 +102,7 @@ def draw_figure(
         for case, x in product(cases, xs):
             axes = panels[case, x, ys[0]]
             axes.autoscale(axis="x")
-            if x == "bytes" and _spans_decades(groups):
+            if x == "bytes" and sent and max(sent) > LOGARITHMIC_BYTES * min(sent):
                 style.make_logarithmic(axes, "x")
             else:
                 axes.set_xlim(left=0)
@@ -211,12 +212,6 @@ def _draw_group(axes: Any, group: RunGroup, x: str, y: str, look: dict[str, Any]
         link = [positions[-1], end], [values[:, -1].mean(), fmean(merged)]
         axes.plot(*link, color=colour, linewidth=0.5)
         axes.plot(end, fmean(merged), **look, zorder=3, clip_on=False, label="_merged")
-
-
-def _spans_decades(groups: Sequence[RunGroup]) -> bool:
-    """Return whether the runs' bytes differ so much that they need a logarithmic axis."""
-    sent = [each for group in groups for run in group.runs if (each := run.total.bytes)]
-    return bool(sent) and max(sent) > LOGARITHMIC_BYTES * min(sent)
 
 
 def _share_y_axis(panels: Sequence[Any], y: str) -> None:

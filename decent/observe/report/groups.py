@@ -1,7 +1,6 @@
 """Read groups of runs that differ only in their seed: those of a sweep, or ordinary run folders."""
 
 import math
-import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -73,10 +72,8 @@ class MeasuredRun:
             return {}
         if toml.read(file).get("work", {}).get("data") != "private":
             return {}
-        among = self.summary["merged_among"]
-        return {
-            e["id"]: e["steps"] for e in self.summary["workers"] if e["id"] in among and e["steps"]
-        }
+        merged = [e for e in self.summary["workers"] if e["id"] in self.summary["merged_among"]]
+        return {each["id"]: each["steps"] for each in merged if each["steps"]}
 
     @property
     def usual_metrics(self) -> list[str]:
@@ -109,9 +106,8 @@ class MeasuredRun:
         if any(sent):
             known.append(fmean(each for each in sent if each is not None))
         most = max((each for each in known if each is not None), default=None)
-        return CurveCosts(
-            most, duration_s(self.summary, "virtual"), duration_s(self.summary, "real")
-        )
+        seconds = duration_s(self.summary, "virtual"), duration_s(self.summary, "real")
+        return CurveCosts(most, *seconds)
 
     @property
     def merged(self) -> dict[str, Any]:
@@ -125,9 +121,7 @@ class MeasuredRun:
         if self.summary is not None:
             found |= {f"local_{name}": each for name, each in self.summary["local_mean"].items()}
             found |= {f"merged_{name}": each for name, each in self.merged.items()}
-        return {
-            name: each for name, each in found.items() if each is not None and math.isfinite(each)
-        }
+        return {name: v for name, v in found.items() if v is not None and math.isfinite(v)}
 
 
 def _mean_of_workers(curves: Sequence[MetricCurve]) -> MetricCurve:
@@ -177,7 +171,7 @@ class RunGroup:
 
 def is_sweep(folder: Path) -> bool:
     """Return whether `decent sweep` has written this folder."""
-    return os.path.isfile(folder / SWEEP_FILE)  # unlike Path, it accepts names that are too long
+    return (folder / SWEEP_FILE).is_file()
 
 
 def read_sweep(folder: Path) -> tuple[list[RunGroup], str]:

@@ -18,10 +18,6 @@ def machines_section(run: ReportedRun) -> str:
     return markup.html_table(machines.machines_table(run.machines))
 
 
-def _colour(position: int) -> str:
-    return style.CYCLE[position % len(style.CYCLE)]
-
-
 def plot_members(run: ReportedRun) -> Plot | None:
     """Return the plot of the number of workers, if that has changed."""
     account = run.summary.get("account") if run.summary else None
@@ -31,7 +27,7 @@ def plot_members(run: ReportedRun) -> Plot | None:
     last = max(steps[-1], *(each["steps"] or 0 for each in run.workers))
 
     def draw(axes: Any) -> None:
-        axes.step([*steps, last], [*counts, counts[-1]], where="post", color=_colour(0))
+        axes.step([*steps, last], [*counts, counts[-1]], where="post", color=style.colour_of(0))
         axes.set_ylim(0, 1.15 * max(counts))
         axes.locator_params(axis="y", integer=True)
         axes.set(xlabel="the run's step", ylabel="workers")
@@ -49,7 +45,9 @@ def plot_visits(runs: Runs) -> Plot | None:
         ends: dict[str, list[tuple[int, int]]] = {}
         for row, machine in enumerate(shown):
             for visit in machine.visits:
-                axes.barh(row, visit.last - visit.first, 0.5, visit.first, color=_colour(row))
+                axes.barh(
+                    row, visit.last - visit.first, 0.5, visit.first, color=style.colour_of(row)
+                )
                 end = machine.state if visit is machine.visits[-1] else visit.end
                 if end in ENDS:
                     ends.setdefault(end, []).append((visit.last, row))
@@ -77,10 +75,8 @@ def plot_losses(runs: Runs) -> Plot | None:
                 for visit in machine.visits
             ]
             for number, points in enumerate(filter(None, lines)):
-                label = (
-                    "" if number else f"\N{ZERO WIDTH SPACE}{machine.name}"
-                )  # it may begin with _
-                axes.plot(*zip(*points, strict=True), color=_colour(row), label=label)
+                label = "" if number else f"\N{ZERO WIDTH SPACE}{machine.name}"  # may begin with _
+                axes.plot(*zip(*points, strict=True), color=style.colour_of(row), label=label)
         axes.set(xlabel="the run's step", ylabel="loss")
         style.legend_above(axes)
 

@@ -161,7 +161,6 @@ def scale_y_axis(axes: Any, measure: str, values: Array) -> None:
 
 
 def _curves_of_metric(run: ReportedRun, measure: str) -> list[MetricCurve]:
-    """Return a run's curves of the metric `measure` that have at least two points."""
     found = [each for each in run.curves if each.measure == measure and len(each.steps) > 1]
     of_all = [each for each in found if each.worker is None]
     of_workers = [each for each in found if each.worker is not None]
@@ -226,15 +225,12 @@ def plot_results(runs: Runs) -> Plot | None:
         return None
 
     def draw(axes: Any) -> None:
-        for row, run in enumerate(rows):
-            labels = (
-                ("", "") if row else ("a worker's own model" if has_own else "", "merged model")
-            )
-            axes.plot(
-                own[row], [row] * len(own[row]), "o", color=style.BLUE, alpha=0.5, label=labels[0]
-            )
+        for row, (run, values) in enumerate(zip(rows, own, strict=True)):
+            label = "a worker's own model" if has_own and not row else ""
+            axes.plot(values, [row] * len(values), "o", color=style.BLUE, alpha=0.5, label=label)
+            label = "" if row else "merged model"
             value = run.merged_metrics[name]
-            axes.plot(value, row, "D", color=style.BLACK, markersize=8, label=labels[1])
+            axes.plot(value, row, "D", color=style.BLACK, markersize=8, label=label)
         names = [fill(run.name, NAME_WIDTH) if len(runs) > 1 else "" for run in rows]
         axes.set_yticks(range(len(rows)), names)
         axes.set_ylim(len(rows) - 0.5, -0.5)

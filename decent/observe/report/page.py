@@ -85,7 +85,6 @@ def describe_outcome(run: ReportedRun) -> str:
 
 
 def _describe_merged_workers(summary: Summary) -> str:
-    """Return which workers were merged."""
     n = len(known_workers(summary))
     among = summary["merged_among"]
     if summary["merge"] == "apart":
@@ -146,8 +145,7 @@ def _single_run_sections(run: ReportedRun, first_plots: Sequence[Plot]) -> Itera
     yield markup.html_paragraph(headline(summary))
     yield markup.html_paragraph(describe_duration(summary), "dim")
     here = sum(len(each.workers) for each in run.machines if each.here) or len(run.workers)
-    speed = sooner.describe_speedup(summary.get("sooner"), here, summary["wall_s"])
-    if speed:
+    if speed := sooner.describe_speedup(summary.get("sooner"), here, summary["wall_s"]):
         yield markup.html_paragraph(f"{speed[:1].upper()}{speed[1:]}.", "bold")
     yield machines.machines_section(run)
     if first_plots:
@@ -162,13 +160,11 @@ def _single_run_sections(run: ReportedRun, first_plots: Sequence[Plot]) -> Itera
         yield markup.html_paragraph(summary["how_to_merge"], "yellow")
     if has_metrics(summary):
         yield markup.html_table(metrics_table(summary))
-    held_out = summary.get("held_out")
-    if held_out:
+    if held_out := summary.get("held_out"):
         yield markup.html_table(held_out_table(summary, held_out))
     if site_metrics(summary):
         yield markup.html_table(sites_table(summary))
-    ideal = summary.get("ideal")
-    if ideal:
+    if ideal := summary.get("ideal"):
         yield markup.html_paragraph(describe_final_metrics(ideal).plain)
         return
     members = known_workers(summary)
@@ -183,7 +179,7 @@ def _single_run_sections(run: ReportedRun, first_plots: Sequence[Plot]) -> Itera
 def _compare_runs(runs: Sequence[ReportedRun]) -> Iterator[str]:
     """Yield the outcome of each of several runs, and a table with a row for each."""
     names = list(dict.fromkeys(name for run in runs for name in run.merged_metrics))
-    clocks = _clocks(runs)
+    clocks = sorted({run.clock for run in runs})
     seconds = [f"{clock} seconds" for clock in clocks]
     table = make_table("run", "workers", "steps", *seconds, "MB sent", *names)
     for run in runs:
@@ -205,13 +201,9 @@ def _compare_runs(runs: Sequence[ReportedRun]) -> Iterator[str]:
     yield markup.html_table(table)
 
 
-def _clocks(runs: Sequence[ReportedRun]) -> list[str]:
-    """Return the kinds of seconds that these runs have. Each gets its own column and plots."""
-    return sorted({run.clock for run in runs})
-
-
 def _plots_section(runs: Sequence[ReportedRun], without: Sequence[Plot] = ()) -> str:
     """Return the plots for which these runs have data, the most important first."""
+    clocks = sorted({run.clock for run in runs})  # each has plots of its own
     drawings = [
         machines.plot_visits(runs),
         _plot_training_loss(runs),
@@ -219,8 +211,8 @@ def _plots_section(runs: Sequence[ReportedRun], without: Sequence[Plot] = ()) ->
         *(measures.plot_over_steps(runs, each) for each in measures.logged_metrics(runs)),
         *(measures.plot_over_steps(runs, each) for each in measures.OVER_STEPS),
         None if _uses_continuous_averaging(runs[0]) else times.plot_traffic(runs),
-        *(times.plot_time_use(runs, clock) for clock in _clocks(runs)),
-        *(times.plot_exchanges(runs, clock) for clock in _clocks(runs)),
+        *(times.plot_time_use(runs, clock) for clock in clocks),
+        *(times.plot_exchanges(runs, clock) for clock in clocks),
         times.plot_events(runs),
     ]
     shown = {each.title for each in without}
@@ -232,9 +224,8 @@ def _configuration_section(run: ReportedRun, name: str = "") -> str:
     versions = ""
     if run.summary:
         known = {"decent": run.summary["decent"], **run.summary.get("environment", {})}
-        versions = markup.html_paragraph(
-            " · ".join(f"{key} {value}" for key, value in known.items()), "dim"
-        )
+        text = " · ".join(f"{key} {value}" for key, value in known.items())
+        versions = markup.html_paragraph(text, "dim")
     title = f"{name}Configuration and versions"
     return markup.html_folding_section(title, f"{versions}<pre>{escape(run.configuration)}</pre>\n")
 
@@ -255,13 +246,11 @@ def _audit_paragraph(run: ReportedRun, name: str = "") -> tuple[str, bool]:
         report = audit_run(run.folder)
     except InputError as error:
         return markup.html_paragraph(f"{name}The audit is not possible: {error}", "yellow"), True
-    details = summarise(report)
-    if report.balanced:  # `--audit` has the edges and the sums
-        workers = format_count(len(report.known), "worker")
-        details = "; ".join([f"audit passed: {workers}", *report.unchecked])
-    result = f"is accounted for ({details})."
     models = "the models of this machine" if run.machines else "the models"
-    if report.balanced:
-        return markup.html_paragraph(f"{name}Every change to {models} {result}", "dim"), False
-    text = f"Not every change to {models} {result} For details, run: {command}"
-    return markup.html_paragraph(name + text, "red"), True
+    if not report.balanced:
+        text = f"Not every change to {models} is accounted for ({summarise(report)})."
+        return markup.html_paragraph(f"{name}{text} For details, run: {command}", "red"), True
+    passed = f"audit passed: {format_count(len(report.known), 'worker')}"
+    details = "; ".join([passed, *report.unchecked])  # `--audit` has the edges and the sums
+    text = f"{name}Every change to {models} is accounted for ({details})."
+    return markup.html_paragraph(text, "dim"), False

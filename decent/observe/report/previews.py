@@ -1,7 +1,6 @@
 """Show sample images from the diffusion experts in a run's report."""
 
 from base64 import b64encode
-from collections.abc import Iterator
 from pathlib import Path
 
 from decent.errors import ConfigError
@@ -24,17 +23,14 @@ def render_previews(configuration: str) -> str:
         return ""
     if not isinstance(task, dict) or task.get("name") != TASK:
         return ""
-    figures = "".join(_html_figures(Path(str(task.get("folder", "")))))
+    figures = ""
+    for title, file in newest_previews(Path(str(task.get("folder", ""))))[: MOST + 1]:
+        data = b64encode(file.read_bytes()).decode()
+        caption = markup.html_paragraph(title, "dim")
+        figures += f'<figure><img alt="" src="data:image/png;base64,{data}">{caption}</figure>\n'
     if not figures:
         return ""
     return f'<h2>What the experts draw</h2>\n<div class="plots">\n{figures}</div>\n'
-
-
-def _html_figures(folder: Path) -> Iterator[str]:
-    for title, file in newest_previews(folder)[: MOST + 1]:
-        data = b64encode(file.read_bytes()).decode()
-        caption = markup.html_paragraph(title, "dim")
-        yield f'<figure><img alt="" src="data:image/png;base64,{data}">{caption}</figure>\n'
 
 
 def newest_previews(ensemble: Path) -> list[tuple[str, Path]]:

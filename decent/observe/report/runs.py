@@ -160,9 +160,7 @@ def read_run(folder: Path, name: str = "") -> ReportedRun:
 def _distance_curve(timelines: Iterable[Timeline]) -> list[MetricCurve]:
     """Return a smoothed curve of the distance between the models of two exchanging workers."""
     all_exchanges = [exchange for timeline in timelines for exchange in timeline.exchanges]
-    found = sorted(
-        (one.t, math.sqrt(one.squared)) for one in all_exchanges if one.squared is not None
-    )
+    found = sorted((e.t, math.sqrt(e.squared)) for e in all_exchanges if e.squared is not None)
     if not found:
         return []
     points = [np.mean(each, axis=0) for each in np.array_split(found, min(len(found), POINTS))]

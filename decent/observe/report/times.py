@@ -87,7 +87,6 @@ def plot_traffic(runs: Runs) -> Plot | None:
 
 
 def _draw_worker_name(axes: Any, name: str, position: np.ndarray[Any, Any], inside: bool) -> None:
-    """Write a worker's name into its dot, or next to the dot on the outer side."""
     if inside:
         axes.text(*position, name, ha="center", va="center", color="white", fontsize=8)
         return
@@ -169,7 +168,7 @@ def plot_exchanges(runs: Runs, clock: str) -> Plot | None:
         for name, found in ends.items():
             intervals = min(INTERVALS, 2 + len(found) // 4)
             counts, edges = np.histogram(found, intervals, spans[name])
-            colour = style.CYCLE[order.index(name) % len(style.CYCLE)]
+            colour = style.colour_of(order.index(name))
             axes.stairs(counts / np.diff(edges), edges, label=name, color=colour, linewidth=1.6)
         axes.set(xlabel=f"{clock} seconds", ylabel="exchanges per second")
         if len(runs) > 1:
@@ -180,7 +179,6 @@ def plot_exchanges(runs: Runs, clock: str) -> Plot | None:
 
 
 def _truncated_traces_note(runs: Runs) -> str:
-    """Return a note for the caption if the traces were too long to be read completely."""
     read_s = max(run.read_s for run in runs)
     if not read_s:
         return ""
@@ -202,7 +200,7 @@ def plot_events(runs: Runs) -> Plot | None:
             times, ids = np.array([*moments]).T
             if k:  # shifted, so that events at the same time are all visible
                 ids += 0.4 * (k / len(found) - 0.5)
-            colour = style.CYCLE[(k + 1) % len(style.CYCLE)]
+            colour = style.colour_of(k + 1)
             axes.plot(times, ids, MARKERS[k % len(MARKERS)], color=colour, label=label[:40])
         axes.invert_yaxis()
         axes.yaxis.get_major_locator().set_params(integer=True, min_n_ticks=1)

@@ -75,7 +75,9 @@ class Screen:
             if number % 2:
                 self._apply_control(part)
             elif part:
-                self._write(self._colours.decode_line(part))
+                styled = self._colours.decode_line(part)
+                self._lines[self._row].write(self._column, styled)
+                self._column += len(styled)
 
     @property
     def open_lines(self) -> list[Text]:
@@ -98,10 +100,6 @@ class Screen:
         del self._lines[:count]
         self._row -= count
         return finished
-
-    def _write(self, text: Text) -> None:
-        self._lines[self._row].write(self._column, text)
-        self._column += len(text)
 
     def _apply_control(self, code: str) -> None:
         digits = code[2:-1]
