@@ -29,7 +29,8 @@ def no_step(worker: Worker) -> None:
 
 def injector(*killed: int, injected: Sequence[PlannedFault] = ()) -> Any:
     """Return a stand-in for the injector that has killed these workers."""
-    return SimpleNamespace(killed=[*killed], injected=injected, missed=[], links={})
+    network = SimpleNamespace(links={})
+    return SimpleNamespace(killed=[*killed], injected=injected, missed=[], network=network)
 
 
 def run(folder: Path, *killed: int) -> dict[str, Any]:

@@ -55,7 +55,6 @@ def launch_with_churn(churn: Churn, config: Config, out: Path, *, on_status: OnS
     outcome["faults"] = [each for each in outcome["faults"] if LOST not in each["what"]]
     outcome["results"] = [each for each in outcome["results"] if each.get("stats")]
     if control.waiting:
-        outcome["notices"] = [
-            f"the run ended before the last {len(control.waiting)} lines of the trace"
-        ]
+        left = len(control.waiting)
+        outcome["notices"] = [f"the run ended before the last {left} lines of the trace"]
     return outcome

@@ -290,5 +290,4 @@ class OutageLimiter:
 
 
 def _log_uniform(rng: Generator, low: float, high: float) -> float:
-    """Return a random number whose logarithm is uniformly distributed."""
     return float(np.exp(rng.uniform(math.log(low), math.log(max(low, high)))))

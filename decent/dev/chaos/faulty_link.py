@@ -94,7 +94,6 @@ class FaultyLink:
         heapq.heappush(self._waiting, (due_s + held_s, self._count, direction, frames))
 
     def _arrival_s(self, direction: Direction, frames: Frames, now_s: float) -> float:
-        """Return the arrival time of a message, given the injected delays and bandwidth limits."""
         due_s = now_s
         for fault, until_s, _ in self._faults_for_message("slow"):
             sent_s = max(now_s, self._sent_s.get(direction, now_s))
@@ -107,7 +106,6 @@ class FaultyLink:
 
 
 def _flip_bits(frames: Frames, target: str, rng: Generator) -> Frames:
-    """Return a message with one to four bits flipped, in its header, its payload, or either."""
     last = len(frames) - 1
     which = {"header": 0, "payload": last}.get(target, int(rng.integers(last + 1)))
     damaged = bytearray(frames[which])

@@ -49,6 +49,49 @@ STOP_S = 10.0
 """how long the end of a thread is waited for"""
 
 
+class FaultyNetwork:
+    """A proxy that passes the workers' messages through `links`, which `lock` protects."""
+
+    def __init__(self, config: Config, workers: int, run: Path, lock: threading.Lock) -> None:
+        self.links: dict[Edge, FaultyLink] = defaultdict(lambda: FaultyLink(config.seed))
+        self._lock = lock
+        self._endpoints = Endpoints(run)
+        self._epochs = [0] * workers
+        self._next_refresh_s = 0.0
+        chunk_kib = configured.choose_chunk_kib(config, remote=False, nbytes=2**62)
+        frame_bytes = max(1024 * chunk_kib, HEADER_BYTES)
+        self.proxy = Proxy(lambda worker: self._endpoints.find(worker).address or None, frame_bytes)
+        self._endpoints.publish_proxy(self.proxy.address)
+
+    def forward_messages(self) -> None:
+        """Forward messages between workers, through links that may delay, drop or corrupt them."""
+        now_s = time.perf_counter()
+        if now_s >= self._next_refresh_s:
+            self._next_refresh_s = now_s + REFRESH_S
+            self._renew_proxy_address_on_restart()
+        with self._lock:
+            due_s = min((link.next_s() for link in self.links.values()), default=math.inf)
+        self.proxy.wait(min(due_s - now_s, MAX_WAIT_S))
+        with self._lock:
+            now_s = time.perf_counter()
+            for direction, frames in self.proxy.receive(BATCH):
+                self.links[min(direction.edge), max(direction.edge)].put(direction, frames, now_s)
+            for link in self.links.values():
+                for direction, frames in link.take_due(now_s):
+                    self.proxy.send(direction, frames)
+
+    def _renew_proxy_address_on_restart(self) -> None:
+        """Give the proxy a new address after a worker restarts, so that peers reconnect at once.
+
+        Without a proxy, the worker's own new address has this effect.
+        """
+        self.proxy.close_stale_connections()
+        epochs = [self._endpoints.find(worker).epoch for worker in range(len(self._epochs))]
+        if any(0 < before < now for before, now in zip(self._epochs, epochs, strict=True)):
+            self._endpoints.publish_proxy(self.proxy.add_address())
+        self._epochs = list(map(max, self._epochs, epochs))
+
+
 class FaultInjector:
     """A context manager that injects the planned `faults` into the run in the folder `run`.
 
@@ -61,7 +104,6 @@ class FaultInjector:
         self.missed: list[PlannedFault] = []
         self.killed: dict[int, int] = {}
         """workers that were killed for good, with the training process that each had then"""
-        self.links: dict[Edge, FaultyLink] = defaultdict(lambda: FaultyLink(config.seed))
         self._planned = {
             worker: [fault for fault in faults if fault.worker == worker]
             for worker in range(topology.n)
@@ -75,22 +117,14 @@ class FaultInjector:
         self._paused: dict[int, float] = {}  # process → when it resumes
         self._start_s = time.perf_counter()
         self._journal = Journal(run / FILE)
-        self._endpoints = endpoints = Endpoints(run)
-        self._epochs = [0] * topology.n
-        chunk_kib = configured.choose_chunk_kib(config, remote=False, nbytes=2**62)
-        frame_bytes = max(1024 * chunk_kib, HEADER_BYTES)
-        self._proxy = Proxy(lambda worker: endpoints.find(worker).address or None, frame_bytes)
-        endpoints.publish_proxy(self._proxy.address)
-        self._listener = StepListener(run)
-        self._next_refresh_s = 0.0
-        self._error: BaseException | None = None
         self._lock = threading.Lock()
+        self.network = FaultyNetwork(config, topology.n, run, self._lock)
+        self._listener = StepListener(run)
+        self._error: BaseException | None = None
         self._stop = threading.Event()
         self._threads = [
-            threading.Thread(
-                target=self._repeat_until_stopped, args=(job,), name="fault injector", daemon=True
-            )
-            for job in (self._forward_messages, self._answer_step)
+            threading.Thread(target=self._repeat, args=(job,), name="fault injector", daemon=True)
+            for job in (self.network.forward_messages, self._answer_step)
         ]
 
     def __enter__(self) -> FaultInjector:
@@ -104,7 +138,7 @@ class FaultInjector:
         for thread in self._threads:
             thread.join(STOP_S)
         self._resume_paused(math.inf)
-        self._proxy.close()
+        self.network.proxy.close()
         self._listener.close()
         for faults in (*self._planned.values(), [fault for _, fault in self._in_merge]):
             for fault in faults:
@@ -125,44 +159,12 @@ class FaultInjector:
     def _worker_has_ended(self, worker: int) -> bool:
         return self._statuses[worker].get("state") in ENDED
 
-    def _repeat_until_stopped(self, job: Callable[[], None]) -> None:
+    def _repeat(self, job: Callable[[], None]) -> None:
         try:
             while not self._stop.is_set():
                 job()
         except BaseException as error:
             self._error = error
-
-    # the thread for messages
-
-    def _forward_messages(self) -> None:
-        """Forward messages between workers, through links that may delay, drop or corrupt them."""
-        now_s = time.perf_counter()
-        if now_s >= self._next_refresh_s:
-            self._next_refresh_s = now_s + REFRESH_S
-            self._renew_proxy_address_on_restart()
-        with self._lock:
-            due_s = min((link.next_s() for link in self.links.values()), default=math.inf)
-        self._proxy.wait(min(due_s - now_s, MAX_WAIT_S))
-        with self._lock:
-            now_s = time.perf_counter()
-            for direction, frames in self._proxy.receive(BATCH):
-                self.links[min(direction.edge), max(direction.edge)].put(direction, frames, now_s)
-            for link in self.links.values():
-                for direction, frames in link.take_due(now_s):
-                    self._proxy.send(direction, frames)
-
-    def _renew_proxy_address_on_restart(self) -> None:
-        """Give the proxy a new address after a worker restarts, so that peers reconnect at once.
-
-        Without a proxy, the worker's own new address has this effect.
-        """
-        self._proxy.close_stale_connections()
-        epochs = [self._endpoints.find(worker).epoch for worker in range(len(self._epochs))]
-        if any(0 < before < now for before, now in zip(self._epochs, epochs, strict=True)):
-            self._endpoints.publish_proxy(self._proxy.add_address())
-        self._epochs = list(map(max, self._epochs, epochs))
-
-    # the thread for steps
 
     def _answer_step(self) -> None:
         """Answer a worker's step announcement, inject merge faults that are due, and end pauses."""
@@ -172,9 +174,8 @@ class FaultInjector:
             due = [fault for due_s, fault in self._in_merge if due_s <= now_s]
             self._in_merge = [each for each in self._in_merge if each[0] > now_s]
             for fault in due:
-                self._record_fault(
-                    fault, self._may_inject_fault(fault, now_s) and self._begin_fault(fault, now_s)
-                )
+                has_begun = self._may_inject_fault(fault, now_s) and self._begin_fault(fault, now_s)
+                self._record_fault(fault, has_begun)
             self._resume_paused(now_s)
 
     def _on_step(self, step: StepNotice) -> StepCorruption:
@@ -224,7 +225,7 @@ class FaultInjector:
         """Begin a fault, and return whether it affects a worker."""
         worker = fault.worker
         if fault.edge is not None:
-            self.links[fault.edge].start(fault, now_s)
+            self.network.links[fault.edge].start(fault, now_s)
             return not all(map(self._worker_has_ended, fault.edge))
         if worker in self.killed:
             return False
@@ -243,7 +244,6 @@ class FaultInjector:
         return _send_signal(processes, signal.SIGKILL)
 
     def _target_processes(self, fault: PlannedFault) -> list[int]:
-        """Return the processes that are the target of `fault`."""
         processes = {
             "training": self._steps[fault.worker].pid,
             "communicator": self._communicator_pid(fault.worker),
@@ -269,7 +269,6 @@ class FaultInjector:
         self._journal.flush()
 
     def _resume_paused(self, now_s: float) -> None:
-        """Resume the processes whose pause is over."""
         due = [process for process, until_s in self._paused.items() if until_s <= now_s]
         for process in due:
             del self._paused[process]

@@ -1,5 +1,4 @@
-"""Render the result of a run under faults for the terminal: the faults, and whether the run has
-survived them."""
+"""Render the result of a run under faults for the terminal: the faults, and the verdict."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -48,9 +47,7 @@ def render_chaos_result(result: Result) -> RenderableType:
         Padding(make_label_table(_statistics_rows(result)), (1, 0, 0, 0)),
     ]
     if result["notices"]:
-        parts.append(
-            Text("\n" + "\n".join(f"warning: {each}" for each in result["notices"]), "dim")
-        )
+        parts.append(Text("".join(f"\nwarning: {each}" for each in result["notices"]), "dim"))
     if result["findings"]:
         parts.append(Text("\n" + "\n".join(result["findings"]), "red"))
     return Group(*parts)
@@ -68,7 +65,6 @@ def describe_verdict(result: Result) -> str:
 
 
 def _statistics_rows(result: Result) -> dict[str, str]:
-    """Return the statistics of a chaos run as table rows, label → formatted value."""
     exchanges = result["exchanges"]
     audit = result["audit"]
     rows = {label: f"{exchanges[key]:,.0f}" for key, label in LABELS.items()}
@@ -84,9 +80,8 @@ def _statistics_rows(result: Result) -> dict[str, str]:
         if audit["chunks"]:
             one_sided = f"{audit['one_sided']:,} of {audit['chunks']:,}"
             rows["chunks mixed by one worker only"] = one_sided
-        rows["audit"] = (
-            f"{outcome}: off by {audit['off']:.2g}, rounding explains {audit['bound']:.2g}"
-        )
+        errors = f"off by {audit['off']:.2g}, rounding explains {audit['bound']:.2g}"
+        rows["audit"] = f"{outcome}: {errors}"
     rows["workers merged"] = _format_workers(result["merged_among"])
     rows["loss of the merged model"] = format_value(result["loss"], ".4g")
     if result["undisturbed_loss"] is not None:

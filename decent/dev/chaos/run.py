@@ -88,13 +88,8 @@ def paced_config(config: Config, settings: FaultSettings, shared_memory: bool) -
 
 def faults_for_run(config: Config, settings: FaultSettings) -> list[PlannedFault]:
     """Return the faults to inject into this run, drawn from its seed."""
-    return plan_faults(
-        config.seed,
-        settings,
-        config.make_topology(),
-        config.simulation.step_s,
-        config.runtime.dead_s,
-    )
+    step_s = config.simulation.step_s
+    return plan_faults(config.seed, settings, config.make_topology(), step_s, config.runtime.dead_s)
 
 
 def run_chaos(

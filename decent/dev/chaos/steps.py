@@ -14,9 +14,9 @@ import msgspec
 
 from decent.errors import RuntimeFault
 from decent.files.writing import read_json, write_stored
+from decent.system.sockets import LOOPBACK
 
 FILE = "injector.json"
-LOOPBACK = "127.0.0.1"
 MAX_BYTES = 512
 ANSWER_S = 60.0
 """how long a worker waits for the injector"""

@@ -181,7 +181,6 @@ def _merge_findings(merged: Mapping[int, Sequence[int]]) -> Iterator[str]:
 
 
 def _loss_findings(loss: float | None, limit: LossLimit | None) -> Iterator[str]:
-    """Yield what is wrong with the loss of the merged model."""
     if loss is None:
         if limit is not None:
             yield "the loss of the merged model is unknown"
@@ -200,7 +199,7 @@ def _loss_findings(loss: float | None, limit: LossLimit | None) -> Iterator[str]
 def _fault_statistics(injector: FaultInjector) -> dict[str, Any]:
     """Count the injected faults by kind, and the messages that the proxy has forwarded."""
     injected = Counter(fault.kind for fault in injector.injected)
-    links = injector.links.values()
+    links = injector.network.links.values()
     affected = sum((link.affected for link in links), Counter[str]())
     kinds = {
         kind: {"injected": injected[kind], "messages": affected.get(kind)}
