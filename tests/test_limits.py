@@ -125,8 +125,13 @@ def test_the_docs_state_the_limits_of_the_code() -> None:
         "a graph for": [LARGEST_WORKERS, LARGEST_EDGES],
         "the source files": [project.MAX_BYTES / 1e6],
         "classes": [CLASSES],
-        "a request": [protocol.ROWS, protocol.CAPTIONS, protocol.STEPS, protocol.LARGEST / 2**30],
-        "experts": [protocol.EXPERTS],
+        "a request": [
+            protocol.MAX_ROWS,
+            protocol.MAX_CAPTIONS,
+            protocol.MAX_STEPS,
+            protocol.MAX_MESSAGE_BYTES / 2**30,
+        ],
+        "experts": [protocol.MAX_EXPERTS],
     }
     page = (Path(__file__).parents[1] / "docs" / "assumptions.md").read_text("utf-8")
     section = page.split("## Size and nesting\n")[1].split("\n## ")[0]

@@ -39,25 +39,18 @@ __all__ = [
 ]
 
 _MODULES = {
-    "COSINE": "model.flow",
-    "LINEAR": "model.flow",
-    "AsVelocity": "model.flow",
-    "Ensemble": "model.ensemble",
-    "Guided": "model.ensemble",
-    "PairedLoss": "training.evaluation",
-    "Prediction": "model.records",
-    "Samples": "model.sampling",
-    "Strategy": "model.strategy",
-    "lazily": "folder.store",
-    "log_likelihood": "model.sampling",
-    "open_pipeline": "folder.store",
-    "sample": "model.sampling",
+    "folder.store": ("lazily", "open_pipeline"),
+    "model.ensemble": ("Ensemble", "Guided"),
+    "model.flow": ("COSINE", "LINEAR", "AsVelocity"),
+    "model.records": ("Prediction",),
+    "model.sampling": ("Samples", "log_likelihood", "sample"),
+    "model.strategy": ("Strategy",),
+    "training.evaluation": ("PairedLoss",),
 }
-"""the module that defines each name"""
 
 
 def __getattr__(name: str) -> Any:
-    """Import a public name of this package lazily, on first access."""
-    if name in _MODULES:
-        return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+    for module, names in _MODULES.items():
+        if name in names:
+            return getattr(importlib.import_module(f"{__name__}.{module}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

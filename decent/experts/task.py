@@ -50,6 +50,9 @@ from decent.experts.model.records import (
     SINGLE_MODELS,
     STUDENT,
     NetworkRecord,
+    expert_name,
+    is_trained,
+    read_record,
 )
 from decent.experts.model.sampling import draw_from_experts
 from decent.experts.model.settings import RouterTable, Settings, TrainingTable
@@ -137,7 +140,7 @@ class Expert:
         self._given = expert
         self._from_experts = from_experts
         if expert is not None:
-            known = [*map(store.expert_name, range(self._opened_partition.manifest.experts))]
+            known = [*map(expert_name, range(self._partition.manifest.experts))]
             known += [ROUTER, *SINGLE_MODELS]
             if self.which not in known:
                 raise ConfigError(
@@ -157,7 +160,7 @@ class Expert:
                 remedy="set the expert that all workers train together, or set "
                 'schedule = "never" and merge = "apart", so that each worker trains its own',
             )
-        return self._given if isinstance(self._given, str) else store.expert_name(self._given)
+        return self._given if isinstance(self._given, str) else expert_name(self._given)
 
     def alone(self, config: Config, worker: int, workers: int, device: str) -> Trainer:
         """Return the trainer of a worker that trains by itself.
@@ -185,7 +188,7 @@ class Expert:
                 remedy='leave it out, or set schedule = "poisson" and merge = "mean"',
             )
         own.device = device
-        table = own._training_table
+        table = own._table
         trainer = PreviewTrainer(
             own,
             worker=0,
@@ -202,35 +205,35 @@ class Expert:
         return trainer
 
     @cached_property
-    def _opened_partition(self) -> Partition:
+    def _partition(self) -> Partition:
         return open_partition(self.folder)
 
     @property
     def _settings(self) -> Settings:
-        return self._opened_partition.settings
+        return self._partition.settings
 
     @cached_property
-    def _training_table(self) -> TrainingTable:
+    def _table(self) -> TrainingTable:
         return training_table(self._settings, self.which)
 
     @cached_property
     def _log_pi(self) -> Tensor | None:
         """The log of each cluster's fraction of the data [K] if batches are balanced, else None."""
-        if isinstance(self._training_table, RouterTable) and self._training_table.balanced:
-            return torch.tensor(self._opened_partition.manifest.pi).log()
+        if isinstance(self._table, RouterTable) and self._table.balanced:
+            return torch.tensor(self._partition.manifest.pi).log()
         return None
 
     @cached_property
     def _record(self) -> NetworkRecord:
         """The description of the untrained network: its architecture, shapes and options."""
-        return describe_untrained(self._opened_partition, self.which)
+        return describe_untrained(self._partition, self.which)
 
     @cached_property
     def _common_digest(self) -> str:
         """The digest of the common model that this network starts from; empty if there is none."""
         if not self.which.startswith("expert_") or not self._settings.common_steps:
             return ""
-        if not store.is_trained(self.folder, COMMON):
+        if not is_trained(self.folder, COMMON):
             warnings.warn(
                 "the common model is not trained, so the experts start without it. First run "
                 f"`decent experts train {self.folder} --common`, or set common.steps = 0",
@@ -238,16 +241,16 @@ class Expert:
                 stacklevel=1,
             )
             return ""
-        return store.record(self.folder / COMMON).digest
+        return read_record(self.folder / COMMON).digest
 
     # model and data
 
     def model(self) -> nn.Module:
         """Return the network as it is before training."""
-        module = start.build_network(self._record, self._training_table.start)
+        module = start.build_network(self._record, self._table.start)
         if self._common_digest:
             common, record = store.load(self.folder / COMMON, digest=self._common_digest)
-            place = f"{COMMON} of {self._opened_partition.manifest.arrays}"
+            place = f"{COMMON} of {self._partition.manifest.arrays}"
             if record.place != place or not record.has_architecture_of(self._record):
                 raise ModelError(
                     f"{self.folder / COMMON} was trained with another network or other data",
@@ -257,22 +260,22 @@ class Expert:
         return module
 
     def data(self, worker: int, workers: int) -> TensorDataset:
-        """Return a worker's part of the samples: latents, clusters, and conditions if there are
-        any."""
+        """Return a worker's share of the samples: latents, clusters, and conditions if any."""
         if not 0 <= worker < workers:
             raise TaskError(f"there is no worker {worker}, only 0 to {workers - 1}")
         tensors = self._samples
         if workers > 1:
             share = torch.from_numpy(divide_evenly(len(tensors[0]), workers, self.seed)[worker])
             tensors = [
-                each.part(share) if isinstance(each, LazyRows) else each[share] for each in tensors
+                each.subset(share) if isinstance(each, LazyRows) else each[share]
+                for each in tensors
             ]
         return TensorDataset(*tensors)
 
     @cached_property
     def _samples(self) -> list[Any]:
         """The training data: latents [n, *Z], clusters [n], and labels or captions if used."""
-        divided = self._opened_partition
+        divided = self._partition
         if self.which == ROUTER and (self._from_experts or divided.manifest.members):
             return self._draw_expert_samples()
         which = divided.manifest.training()
@@ -318,12 +321,10 @@ class Expert:
         x, clusters, *given = batch
         labels = given[0] if given else None
         if self.which == ROUTER:
-            return flow.router_loss(model, x, clusters, labels, self._training_table, self._log_pi)
+            return flow.router_loss(model, x, clusters, labels, self._table, self._log_pi)
         if self.which == STUDENT:
-            return flow.student_loss(
-                model, x, clusters, labels, self._training_table, self._experts
-            )
-        return flow.expert_loss(model, x, labels, self._training_table)
+            return flow.student_loss(model, x, clusters, labels, self._table, self._experts)
+        return flow.expert_loss(model, x, labels, self._table)
 
     @cached_property
     def _experts(self) -> list[Model]:
@@ -343,7 +344,7 @@ class Expert:
         if not self.which.startswith("expert_"):
             return None
         try:
-            x, given, clusters = held_out_samples(self._opened_partition)
+            x, given, clusters = held_out_samples(self._partition)
         except TaskError:
             return None
         if clusters is None:
@@ -353,18 +354,18 @@ class Expert:
 
     def optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
         """Return AdamW with the ensemble's settings."""
-        table = self._training_table
+        table = self._table
         return torch.optim.AdamW(
             model.parameters(), lr=table.lr, weight_decay=table.weight_decay, fused=True
         )
 
     def keep(self, model: nn.Module, trainer: Trainer) -> None:
         """Store the trained network."""
-        condition = example_condition(self._record.classes, **self._opened_partition.text)
+        condition = example_condition(self._record.classes, **self._partition.text)
         common = self._common_digest
-        first = Path(self._training_table.start)
-        if not common and first.name == COMMON and store.is_trained(first.parent, COMMON):
-            common = store.record(first).digest  # that of another ensemble
+        first = Path(self._table.start)
+        if not common and first.name == COMMON and is_trained(first.parent, COMMON):
+            common = read_record(first).digest  # that of another ensemble
         record = msgspec.structs.replace(
             self._record,
             ema=None if trainer.recipe is None else trainer.recipe.ema or None,
@@ -384,7 +385,7 @@ class Expert:
     @cached_property
     def _previews(self) -> Previews | None:
         """The generator of preview images; None for a router or for data that are not images."""
-        divided = self._opened_partition
+        divided = self._partition
         if self.which == ROUTER or not has_previews(divided.settings, divided.manifest.shape):
             return None
         conditions = self._samples[2] if len(self._samples) > 2 else None

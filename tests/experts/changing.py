@@ -10,6 +10,7 @@ from PIL import Image
 
 from decent.experts.folder import partition, store
 from decent.experts.model import settings
+from decent.experts.model.records import is_trained
 from decent.experts.task import Expert
 from decent.learning import Trainer
 
@@ -34,7 +35,7 @@ def pictures(folder: Path, brightness: int, side: int = 8, channels: int = 3) ->
 def train_here(folder: Path, names: Sequence[str], steps: int = 3, **_: Any) -> None:
     """Train networks in this process, in place of the workers of a command."""
     for name in names:
-        if not store.is_trained(folder, name):
+        if not is_trained(folder, name):
             trainer = Trainer(Expert(str(folder), name), 0, 1, seed=0, batch_size=8)
             for _ in range(steps):
                 trainer.step()

@@ -113,7 +113,7 @@ def test_many_copies_of_a_sample_count_as_one() -> None:
 
 def test_among_many_rows_copies_are_found_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clusters, "TOGETHER", 500)
-    monkeypatch.setattr(clusters, "CHUNK", 50)
+    monkeypatch.setattr(clusters, "BATCH", 50)
     rows = np.random.default_rng(0).standard_normal((1000, 6)).astype(np.float32)
     groups = clusters.group_near_duplicates(np.concatenate([rows, rows, rows + 1e-5]), 0.01)
     assert len(set(groups[:1000])) == 1000

@@ -18,6 +18,7 @@ from decent.experts import task
 from decent.experts.folder import store
 from decent.experts.folder.partition import open_partition, partition
 from decent.experts.model import settings
+from decent.experts.model.records import is_trained, read_record
 from decent.experts.training import side_by_side
 from decent.experts.training.evaluation import evaluate
 from decent.learning import Trainer
@@ -79,7 +80,7 @@ def test_an_expert_without_its_common_model_says_so(tmp_path: Path) -> None:
     folder = partitioned(tmp_path)
     with pytest.warns(InputWarning, match="--common"):
         train(folder, "expert_0")
-    assert store.record(folder / "expert_0").common == ""
+    assert read_record(folder / "expert_0").common == ""
 
 
 @pytest.mark.parametrize("other", ["seed=1", "expert.options.width=32", "data.conditional=true"])
@@ -172,10 +173,10 @@ def test_two_commands_in_one_folder_share_the_common_model(tmp_path: Path) -> No
     records = store.trained_networks(folder, 2)
     assert {records[name].common for name in EXPERTS} == {records["common"].digest}
     assert decent("experts", "train", folder, "--expert", "0", "--again").exit_code == 0
-    assert store.record(folder / "common") == records["common"]
+    assert read_record(folder / "common") == records["common"]
     shutil.rmtree(folder / "common")  # as on a machine that has only collected the experts
     assert decent("experts", "train", folder).exit_code == 0
-    assert not store.is_trained(folder, "common")
+    assert not is_trained(folder, "common")
 
 
 @pytest.mark.long

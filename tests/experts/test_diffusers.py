@@ -64,9 +64,10 @@ def test_a_transformer_is_stored_and_loaded(
     )
     store.save(tmp_path / "expert_0", expert, record)
     torch.testing.assert_close(store.load(tmp_path / "expert_0")[0](x, t, known), answer)
-    expert.save_pretrained(tmp_path / "theirs")
+    expert.model.save_pretrained(tmp_path / "theirs")
     theirs = getattr(diffusers, model).from_pretrained(tmp_path / "theirs")
-    again = Diffusers.of(theirs, classes=3).eval()
+    again = record.build().eval()
+    again.model = theirs
     if model.startswith("DiT"):
         torch.testing.assert_close(again(x, t, known), answer)
         direct = theirs(x, timestep=1000 * t, class_labels=known % 4, return_dict=False)[0]

@@ -17,6 +17,7 @@ from safetensors.torch import load_file, save_file
 from decent.experts import open_pipeline, sample
 from decent.experts.encoding import texts
 from decent.experts.folder import store
+from decent.experts.model.records import STUDENT
 from experts import encoders
 from experts.conftest import ensemble
 
@@ -86,7 +87,7 @@ def homes(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     unet = "diffusers", {"model": "UNet2DModel", "config": UNET}
     dit = {"width": 8, "depth": 1, "heads": 2}
     first = captioned(home / "sd3", f"diffusers:{home / 'pipeline'}", "diffusers", sd3)
-    store.save(first / store.STUDENT, *store.load(first / store.expert_name(1)))
+    store.save(first / STUDENT, *store.load(first / store.expert_name(1)))
     return {
         "sd3": first,
         "student": first,

@@ -17,6 +17,7 @@ from decent.experts.folder import store
 from decent.experts.folder.partition import partition
 from decent.experts.launch import parallel
 from decent.experts.model import settings
+from decent.experts.model.records import read_record
 from decent.experts.training.evaluation import evaluate, router_report
 from decent.learning import Trainer
 
@@ -67,7 +68,7 @@ def alone(folder: Path, name: str, **options: int) -> store.NetworkRecord:
     for _ in range(config.steps):
         trainer.step()
     trainer.keep()
-    return store.record(folder / name)
+    return read_record(folder / name)
 
 
 @pytest.mark.real
@@ -172,7 +173,7 @@ def test_router_and_student_are_trained_and_evaluated(folder: Path, balanced: bo
     report = router_report(folder)
     assert len(report["rows"]) == 10
     assert report["rows"][0]["accuracy"] > 0.9
-    assert store.record(folder / "router").outputs == 3
+    assert read_record(folder / "router").outputs == 3
     found = evaluate(folder, ["full", "top_k:1"])
     assert [row["name"] for row in found["rows"]] == ["dense", "student", "full", "top_k:1"]
     assert [row["active"] for row in found["rows"]] == [1, 1, 3, 1]

@@ -21,11 +21,12 @@ from sklearn.datasets import load_digits
 
 from decent import config
 from decent.errors import RuntimeFault
-from decent.experts.folder import manifest, store
+from decent.experts.folder import manifest
 from decent.experts.launch.common_run import common_run
-from decent.experts.launch.mirror import PIECE_BYTES, LocalFiles, mirror
+from decent.experts.launch.mirror import MESSAGE_BYTES, LocalFiles, mirror
 from decent.experts.launch.remote_host import HostLost, RemoteHost
 from decent.experts.model import settings
+from decent.experts.model.records import read_record
 from decent.files.digests import check_digest, remove_with_digest, writing_in_place
 from decent.inputs.host_list import Host
 from decent.learning.shards import divide_evenly
@@ -106,17 +107,17 @@ def test_a_host_is_lost_in_each_phase(start: Start) -> None:
     assert process.wait() == 0, LOG.read_text()
     for words in ("off is left out", "d: sending the data", "a is left out", f"continues {name}"):
         assert words in LOG.read_text()
-    assert store.record(OUT / "common").workers == 4
+    assert read_record(OUT / "common").workers == 4
     assert (OUT / "samples.png").is_file()
     assert {each.parts[0] for each in Path().glob("*/.decent/experts/*")} == {"a", line[0]}
     assert "merged from 3 of 4 workers" in LOG.read_text()
     assert re.search(r"remain in a:~/\.decent/experts/\w+-a, \w:", LOG.read_text())
 
-    moved = store.record(OUT / name).digest
+    moved = read_record(OUT / name).digest
     shutil.rmtree(OUT / name)
     done = decent("experts", "run", "job.toml")
     assert done.exit_code == 0, done.stderr
-    assert store.record(OUT / name).digest == moved  # so it has trained alone, on the same data
+    assert read_record(OUT / name).digest == moved  # so it has trained alone, on the same data
     assert (
         "expert.steps = 4000, not 9"
         in decent("experts", "run", "job.toml", "--set", "expert.steps=9").stderr
@@ -141,7 +142,7 @@ def test_the_same_command_continues_in_each_phase(start: Start) -> None:
     assert "c continues expert_" in LOG.read_text()
 
 
-@pytest.mark.parametrize("size", [0, 1, PIECE_BYTES, PIECE_BYTES + 1])
+@pytest.mark.parametrize("size", [0, 1, MESSAGE_BYTES, MESSAGE_BYTES + 1])
 def test_only_what_differs_is_copied(size: int, tmp_path: Path) -> None:
     source, target = LocalFiles(tmp_path / "a"), LocalFiles(tmp_path / "b")
     for name in "a/x/same", "b/x/same", "b/x/old", "b/x/older.arriving":
@@ -170,7 +171,7 @@ class BusyHost(LocalFiles):
         self.made += 1
         folder = self.folder / "run/checkpoints"
         with writing_in_place(folder / f"{self.made:03}.pt") as file:
-            file.write(bytes([self.made]) * (3 * PIECE_BYTES + 1))
+            file.write(bytes([self.made]) * (3 * MESSAGE_BYTES + 1))
         remove_with_digest(folder / f"{self.made - 2:03}.pt")
         with (self.folder / "run/log").open("a") as log:
             log.write("one more\n")
@@ -207,11 +208,11 @@ def test_a_copy_goes_on_after_what_has_arrived_if_that_is_right(
 ) -> None:
     host, here = BusyHost(tmp_path / "host"), LocalFiles(tmp_path / "here")
     host.make_checkpoint()
-    (host.folder / "data").write_bytes(b"a" * 3 * PIECE_BYTES)
-    here.write("data", 0, beginning * 2 * PIECE_BYTES)
+    (host.folder / "data").write_bytes(b"a" * 3 * MESSAGE_BYTES)
+    here.write("data", 0, beginning * 2 * MESSAGE_BYTES)
     mirror(host, here, ["data"])
     assert host.made - 1 == reads
-    assert (here.folder / "data").read_bytes() == b"a" * 3 * PIECE_BYTES
+    assert (here.folder / "data").read_bytes() == b"a" * 3 * MESSAGE_BYTES
 
 
 @pytest.mark.real
@@ -283,7 +284,7 @@ def test_a_host_gets_only_the_latents_that_it_trains_on(
     assert done.exit_code == 0, done.stderr
     divided = manifest.read(OUT)
     for name in ("common", "expert_0", "expert_1", "expert_2", "router"):
-        assert np.isfinite(store.record(OUT / name).loss)
+        assert np.isfinite(read_record(OUT / name).loss)
     for position, host in enumerate("ab"):
         [folder] = Path(host).glob(".decent/experts/*/ensemble")
         needed = {*divided.training()[divide_evenly(len(divided.training()), 2, 0)[position]]}

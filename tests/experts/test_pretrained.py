@@ -17,6 +17,7 @@ from decent.experts import open_pipeline, sample
 from decent.experts.folder import partition, start, store
 from decent.experts.model import settings
 from decent.experts.model.pretrained import find_model, is_pretrained, read_schedule
+from decent.experts.model.records import read_record
 from decent.experts.owners.base import BasePipeline, PictureSize
 from decent.experts.task import Expert
 from decent.learning import Trainer
@@ -172,7 +173,7 @@ def test_adapters_are_stored_without_the_model_below(models: Path, tmp_path: Pat
     stored = store.load_state(home / "expert_0" / store.WEIGHTS)
     assert stored
     assert all("lora_" in name for name in stored)
-    records = [store.record(home / store.expert_name(k)) for k in (0, 1)]
+    records = [read_record(home / store.expert_name(k)) for k in (0, 1)]
     assert records[0].base == records[1].base != ""
     x, t = torch.randn(3, 3, 8, 8), torch.rand(3)
     experts = [store.load(home / store.expert_name(k))[0] for k in (0, 1)]

@@ -16,6 +16,7 @@ from decent.experts import task
 from decent.experts.folder import preview_page, store
 from decent.experts.folder.partition import partition
 from decent.experts.model import settings
+from decent.experts.model.records import read_record
 from decent.experts.output import picture_grid
 from decent.experts.training import previews
 from decent.learning import Trainer
@@ -75,7 +76,7 @@ def train(folder: Path, name: str = "expert_1") -> str:
     for _ in range(config.steps):
         trainer.step()
     trainer.keep()
-    return store.record(folder / name).digest
+    return read_record(folder / name).digest
 
 
 @pytest.mark.parametrize("ema", [0, 0.9])

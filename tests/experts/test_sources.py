@@ -84,7 +84,7 @@ def test_bytes_become_images_from_minus_1_to_1() -> None:
 
 
 def test_chunks_are_the_rows_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sources, "CHUNK", 20)
+    monkeypatch.setattr(sources, "MAX_BATCH_ROWS", 20)
     data = Data(X)
     parts = list(data.chunks())
     assert [len(part) for part in parts] == [20, 20, 10]

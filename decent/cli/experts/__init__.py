@@ -89,11 +89,12 @@ def _report_kept_variance(folder: Path, settings: Settings, tell: Callable[..., 
     from decent.experts.encoding import latent
     from decent.experts.folder import store
     from decent.experts.folder.partition import read_data
+    from decent.experts.model.records import LATENT
 
     name = settings.data.latent
     if name == "none" or name.startswith("diffusers:"):
         return
-    space = store.load_latent(folder / store.LATENT)
+    space = store.load_latent(folder / LATENT)
     if space.size is None:
         return
     data = read_data(settings, folder)
@@ -139,8 +140,6 @@ def network_statistics(
 
 
 def _training_command(short_help: str, *more: Any) -> Callable[[Callable[..., Any]], click.Command]:
-    """Return a decorator for a command that trains modules of an ensemble."""
-
     def add(function: Callable[..., Any]) -> click.Command:
         folder = click.argument("folder", type=FILE, metavar="DIR")
         again = click.option(
@@ -264,15 +263,14 @@ def router(folder: Path, from_experts: int | None, device: str, as_json: bool, a
     """Train the router of the ensemble in DIR, which chooses the experts for a sample. Then show
     how accurate and how certain it is at each noise level."""
     import_torch()
-    from decent.experts.folder import manifest, store
+    from decent.experts.folder import manifest
+    from decent.experts.model.records import ROUTER
     from decent.experts.output import tables
     from decent.experts.training.evaluation import router_report
     from decent.model.devices import find_device
 
     checked = str(find_device(device))
-    _train_networks(
-        folder, [store.ROUTER], again=again, device=checked, from_experts=from_experts or 0
-    )
+    _train_networks(folder, [ROUTER], again=again, device=checked, from_experts=from_experts or 0)
     if from_experts is None and not manifest.read(folder).members:
         _print_report(router_report(folder, device), as_json, tables.render_calibration)
 
@@ -322,7 +320,7 @@ def run(
 
     folder = out or Path("runs", f"experts-{Path(source).stem}")
     machines = whole_job.check_machines(hosts, device, rendezvous)
-    if os.path.exists(folder / manifest.FILE):  # which raises nothing for a bad path
+    if (folder / manifest.FILE).exists():
         whole_job.check_same_job(folder, source, settings)
     else:
         ctx.invoke(partition, source=source, out=folder, settings=settings)
@@ -385,9 +383,9 @@ def distil(folder: Path, **given: Any) -> None:
     """Distil the ensemble in DIR into one dense model (the student). It learns from the outputs of
     the experts, each on the samples of its own cluster."""
     import_torch()
-    from decent.experts.folder import store
+    from decent.experts.model.records import STUDENT
 
-    _train_networks(folder, [store.STUDENT], **given)
+    _train_networks(folder, [STUDENT], **given)
 
 
 def _train_networks(
@@ -398,9 +396,10 @@ def _train_networks(
     `given` are further arguments of `experts.launch.parallel.train`.
     """
     from decent.compat.checkpoints import find_old_checkpoints
-    from decent.experts.folder import manifest, preview_page, store
+    from decent.experts.folder import manifest, preview_page
     from decent.experts.launch.live import TrainingsView
     from decent.experts.launch.parallel import run_folder, train
+    from decent.experts.model.records import is_trained, trained_networks
     from decent.experts.model.settings import read_settings
     from decent.experts.output import tables
     from decent.experts.training import previews
@@ -411,7 +410,7 @@ def _train_networks(
     new = [
         name
         for name in names
-        if not store.is_trained(folder, name) and not run_folder(folder, name).exists()
+        if not is_trained(folder, name) and not run_folder(folder, name).exists()
     ]
     for checkpoint in find_old_checkpoints(folder, new):
         click.echo(
@@ -439,9 +438,8 @@ def _train_networks(
     failed = [each for each in statuses if each["state"] == "failed"]
     for each in failed:
         click.echo(f"decent: error: {each['name']} {each['what']}", err=True)
-    console.print(
-        tables.render_modules(network_statistics(names, store.trained_networks(folder, count)))
-    )
+    trained = trained_networks(folder, count)
+    console.print(tables.render_modules(network_statistics(names, trained)))
     if failed:
         unfinished_names = ", ".join(each["name"] for each in failed)
         message = f"not finished: {unfinished_names}. Repeat the command to continue"
@@ -518,11 +516,11 @@ def evaluate(
 
     if is_owners_folder(folder):
         unused = {"drawn": drawn or None, "features": features, "bits": bits}
-        owners.reject_options(unused, (*unused,), folder)
+        owners.reject_options(unused, folder)
         report = owners.evaluate_owners(folder, strategies, count or COUNT, device, given)
         _print_report(report, as_json, tables.render_losses_of_owners)
         return
-    owners.reject_options(given, (*given,), folder)
+    owners.reject_options(given, folder)
     if features is not None:
         if drawn == 0:
             raise click.UsageError("--features needs samples: leave out --drawn 0")
@@ -559,7 +557,7 @@ def export(folder: Path, out: Path | None, student: bool, dense: bool, **given: 
         raise click.UsageError("give --student or --dense, not both")
     is_of_owners = is_owners_folder(folder)
     unused = {"student": student, "dense": dense} if is_of_owners else given
-    owners.reject_options(unused, (*unused,), folder)
+    owners.reject_options(unused, folder)
     with new_folder(out, f"diffusers-{folder.name}") as made, explaining_write_errors(made.path):
         if is_of_owners:
             owners.export_owners(folder, made.path, given)
@@ -572,7 +570,6 @@ def export(folder: Path, out: Path | None, student: bool, dense: bool, **given: 
 def _print_report(
     report: Mapping[str, Any], as_json: bool, render: Callable[[Any], object]
 ) -> None:
-    """Print a report as JSON, or the way `render` shows it."""
     from decent.observe.summary import without_non_finite
 
     options.print_result(without_non_finite(report) if as_json else render(report), as_json)

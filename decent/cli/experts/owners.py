@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import warnings
 from pathlib import Path
@@ -43,7 +42,7 @@ def _reject_trained_from_scratch(*paths: Path) -> None:
     """Raise ConfigError for an ensemble of `partition`, for one of its experts, or its export."""
     for path in paths:
         marks = ("partition.safetensors", "../partition.safetensors", "mixture/expert_0")
-        if any(os.path.exists(path / mark) for mark in marks):
+        if any((path / mark).exists() for mark in marks):
             raise ConfigError(
                 f"{path} comes from `decent experts partition` or `run`, not from a LoRA's owner",
                 remedy="let such an ensemble grow with `decent experts add ENSEMBLE DATA`",
@@ -127,7 +126,7 @@ def learn(
     from decent.files.outputs import check_folder, explaining_write_errors
 
     _reject_trained_from_scratch(Path(base))
-    check_folder(out, replace=os.path.isdir(out) and is_unfinished(out))
+    check_folder(out, replace=out.is_dir() and is_unfinished(out))
     _check_pictures(pictures)
     model = _load_base(base, device, precision)
     lesson = learning.LoraTrainingOptions(
@@ -176,7 +175,7 @@ def combine(
     from decent.files.outputs import new_folder
 
     _reject_trained_from_scratch(out, *experts)
-    is_begun = os.path.isfile(out / ensemble.FILE) or os.path.isdir(out / ensemble.NEW)
+    is_begun = (out / ensemble.FILE).is_file() or (out / ensemble.NEW).is_dir()
     with new_folder(out, "", continues=is_begun) as folder:
         for each in experts:
             adapters.find_weights(each)
@@ -189,10 +188,10 @@ def combine(
     click.echo(f"{out}: {', '.join(f'{name} {share:.0%}' for name, share in shares)}")
 
 
-def reject_options(given: dict[str, Any], names: tuple[str, ...], folder: Path) -> None:
-    """Raise an error if one of the options `names` is given."""
-    for name in names:
-        if given[name] is not None and given[name] is not False:
+def reject_options(given: dict[str, Any], folder: Path) -> None:
+    """Raise an error if one of these options has a value."""
+    for name, value in given.items():
+        if value is not None and value is not False:
             option = f"--{name.replace('_', '-')}"
             raise click.UsageError(f"the kind of ensemble in {folder} does not support {option}")
 
@@ -307,9 +306,8 @@ def _check_options(base: BasePipeline, given: dict[str, Any]) -> PictureSize:
     if given["method"] is not None and (given["method"] != "ddim" or base.is_flow):
         remedy = "leave it out" if base.is_flow else "choose ddim, or leave it out"
         raise ConfigError(f"{base.name} does not support --method {given['method']}", remedy=remedy)
-    found = re.fullmatch(
-        r"([1-9]\d*)(?:[x×]([1-9]\d*))?", given["size"] or str(base.native_side_px)
-    )
+    text = given["size"] or str(base.native_side_px)
+    found = re.fullmatch(r"([1-9]\d*)(?:[x×]([1-9]\d*))?", text)
     size = PictureSize(int(found[1]), int(found[2] or found[1])) if found else None
     if size is None or size.width % base.size_multiple or size.height % base.size_multiple:
         raise ConfigError(

@@ -112,14 +112,13 @@ def sample(
     from decent.experts.owners.ensemble import is_owners_folder
 
     if is_owners_folder(folder):
-        unused = {"report": report, "experts": hosts} | given
-        owners.reject_options(
-            unused, ("report", "experts", "student", "dense", "label", "shift"), folder
-        )
+        unused = {name: given[name] for name in ("student", "dense", "label", "shift")}
+        owners.reject_options({"report": report, "experts": hosts} | unused, folder)
         given["device"] = owners.chosen_device(given["device"])
         owners.sample_owners(folder, out, count, seed, given | {"batch": batch})
         return
-    owners.reject_options(given, ("size", "base", "precision", "negative_prompt"), folder)
+    unused = {name: given[name] for name in ("size", "base", "precision", "negative_prompt")}
+    owners.reject_options(unused, folder)
     single = _chosen_single_model(hosts is not None, report, given)
     in_folder = image_files.is_folder(out)
     if in_folder and report:
@@ -139,9 +138,8 @@ def sample(
         if hosts is not None:
             from decent.experts import remote
 
-            connection = remote.connect(
-                hosts, len(pipeline.pi), pipeline.records, given["insecure"]
-            )
+            experts = len(pipeline.pi)
+            connection = remote.connect(hosts, experts, pipeline.records, given["insecure"])
             pipeline = replace(pipeline, experts=opened.enter_context(connection))
         model: Model
         if single is None:
@@ -303,7 +301,6 @@ def _write_file(
 
 
 def _describe_samples(out: Path, metadata: dict[str, Any]) -> str:
-    """Summarise the generated samples for the user, and list experts that became unavailable."""
     line = f"{out}: {metadata['shape'][0]} samples, {metadata['evaluations']} evaluations"
     if "strategy" not in metadata:
         return f"{line} of the {metadata['model']} model"

@@ -15,6 +15,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -58,8 +59,7 @@ def compute_rows(
     what: str,
     tell: Tell,
 ) -> Rows:
-    """Apply `encoder` to all `samples`, `size` at a time, and return the rows, mapped into
-    memory.
+    """Apply `encoder` to all `samples`, `size` at a time, and return the memory-mapped rows.
 
     `pin.rows` is the number of samples. `tell` is called with the remaining time if it is long.
     """
@@ -71,9 +71,7 @@ def compute_rows(
         remove_rows(path)  # never overwritten: another ensemble may link to the same file
         shape = (count, *encoder(samples(slice(0, 1))).shape[1:])
         mapped = np.lib.format.open_memmap(path, "w+", np.float32, shape)
-    for rows in process_rows(
-        done, count, size, what, tell, lambda done: _save_rows(path, mapped, pin, done)
-    ):
+    for rows in process_rows(done, count, size, what, tell, partial(_save_rows, path, mapped, pin)):
         mapped[rows] = encoder(samples(rows))
     _save_rows(path, mapped, pin, count)
     return mapped
@@ -108,7 +106,7 @@ def read_rows(path: Path, encoder: str) -> Rows:
     """
     remedy = "copy the .npy and .json files from where the data were partitioned"
     with TaskError.about(path, remedy=remedy):
-        pin: RowsRecord = read_stored(_record_path(path), "rows", RowsRecord)
+        pin: RowsRecord = read_stored(path.with_suffix(".json"), "rows", RowsRecord)
         mapped: Rows = np.load(path, "r")
     if (pin.encoder, pin.rows) != (encoder, len(mapped)):
         raise TaskError(
@@ -120,8 +118,7 @@ def read_rows(path: Path, encoder: str) -> Rows:
 
 
 def link_or_copy(source: Path, target: Path) -> None:
-    """Link the file `source` to `target`, or copy it if that is not possible. Does nothing if
-    `source` does not exist or `target` does."""
+    """Link or else copy the file `source` to `target`, if it exists and `target` does not."""
     if source.is_file() and not target.exists():
         try:
             os.link(source, target)
@@ -136,7 +133,8 @@ class LazyRows:
     """
 
     def __init__(self, read: Callable[[Indices], Any], indices: Indices) -> None:
-        self._read, self._which = read, indices
+        self._read = read
+        self._which = indices
 
     def __len__(self) -> int:
         return len(self._which)
@@ -148,22 +146,17 @@ class LazyRows:
     def __getitem__(self, rows: Tensor | slice) -> Any:
         """Read the values of `rows`. For a boolean mask, return a lazy subset instead."""
         if isinstance(rows, Tensor) and rows.dtype == torch.bool:
-            return self.part(rows)
+            return self.subset(rows)
         return self._read(self._which[rows if isinstance(rows, slice) else rows.numpy()])
 
-    def part(self, rows: Tensor) -> LazyRows:
+    def subset(self, rows: Tensor) -> LazyRows:
         """Return a lazy view of `rows`, without reading them."""
         return LazyRows(self._read, self._which[rows.numpy()])
 
 
-def _record_path(path: Path) -> Path:
-    return path.with_suffix(".json")
-
-
 def _count_complete_rows(path: Path, expected: RowsRecord) -> int:
-    """Return the number of complete rows at `path` that match `expected`."""
     with suppress(OSError, DecentError):
-        found: RowsRecord = read_stored(_record_path(path), "rows", RowsRecord)
+        found: RowsRecord = read_stored(path.with_suffix(".json"), "rows", RowsRecord)
         if path.exists() and (found.data, found.encoder) == (expected.data, expected.encoder):
             return found.rows
     return 0
@@ -172,10 +165,10 @@ def _count_complete_rows(path: Path, expected: RowsRecord) -> int:
 def _save_rows(path: Path, mapped: Any, pin: RowsRecord, rows: int) -> None:
     """Flush the memory-mapped rows, then record how many are complete."""
     mapped.flush()
-    write_stored(_record_path(path), msgspec.to_builtins(msgspec.structs.replace(pin, rows=rows)))
+    write_stored(path.with_suffix(".json"), msgspec.to_builtins(pin) | {"rows": rows})
 
 
 def remove_rows(path: Path) -> None:
     """Delete rows that are no longer needed."""
-    for each in (_record_path(path), path):
+    for each in (path.with_suffix(".json"), path):
         each.unlink(missing_ok=True)

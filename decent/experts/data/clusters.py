@@ -32,7 +32,7 @@ from numpy.typing import NDArray
 from decent.errors import TaskError
 from decent.schedule import stream
 
-CHUNK = 4096
+BATCH = 4096
 """samples of a mini-batch"""
 RESTARTS = 4
 ROUNDS = 30
@@ -45,8 +45,7 @@ Indices = NDArray[np.int64]
 
 
 def nearest_centroids(features: Rows, centroids: Rows) -> tuple[Indices, NDArray[np.float64]]:
-    """Return the nearest of the centroids [F, d] to each row [n, d], and the squared distance
-    [n]."""
+    """Return the nearest of the centroids [F, d] to each row [n, d], and the squared distances."""
     from sklearn.metrics import pairwise_distances_argmin_min
 
     found, squares = pairwise_distances_argmin_min(
@@ -69,7 +68,7 @@ def find_fine_centroids(features: Rows, count: int, seed: int) -> NDArray[np.flo
 
     state = int(stream(seed, "fine").integers(2**31))
     options = {"n_init": 3, "compute_labels": False, "reassignment_ratio": 0.0}
-    model = MiniBatchKMeans(count, batch_size=CHUNK, random_state=state, **options)
+    model = MiniBatchKMeans(count, batch_size=BATCH, random_state=state, **options)
     return _reseed_empty_clusters(features, model.fit(features).cluster_centers_.astype(np.float32))
 
 
@@ -84,8 +83,7 @@ def _reseed_empty_clusters(features: Rows, centroids: NDArray[np.float32]) -> ND
         if not len(empty):
             return centroids
         centroids[empty] = features[np.argsort(squares, kind="stable")[::-1][: len(empty)]]
-    used: NDArray[np.float32] = centroids[np.unique(nearest_centroids(features, centroids)[0])]
-    return used
+    return centroids[np.unique(nearest_centroids(features, centroids)[0])]
 
 
 def group_centroids(
@@ -102,9 +100,7 @@ def group_centroids(
             f"the samples form only {there} different clusters, but there are {experts} experts",
             remedy=f"set partition.experts = {there} or less",
         )
-    fitting = _BalancedKMeans(
-        centroids.astype(np.float64), weights.astype(np.float64), experts, balance
-    )
+    fitting = _BalancedKMeans(centroids.astype(float), weights.astype(float), experts, balance)
     draws = [stream(seed, "coarse", k).integers(2**31) for k in range(RESTARTS)]
     return min((fitting.fit(int(draw)) for draw in draws), key=fitting.cost)
 
@@ -147,8 +143,7 @@ class _BalancedKMeans:
         return float(np.abs(sizes - sizes.clip(self.least, self.most)).sum()), spread
 
     def _group_sizes(self, groups: Indices) -> NDArray[np.float64]:
-        sizes: NDArray[np.float64] = np.bincount(groups, self.mass, self.experts).astype(float)
-        return sizes
+        return np.bincount(groups, self.mass, self.experts).astype(float)
 
     def _weighted_means(self, groups: Indices) -> NDArray[np.float64]:
         """Return the weighted means [K, d]."""
@@ -230,10 +225,10 @@ def group_near_duplicates(features: Rows, share: float) -> Indices:
 def _split_at_medians(features: Rows, rows: Indices) -> Iterator[Indices]:
     """Split `rows` recursively at the median of the widest feature, like a k-d tree.
 
-    Each part has at most 2 · CHUNK rows, but a part of equal rows may be larger.
+    Each part has at most 2 · BATCH rows, but a part of equal rows may be larger.
     """
-    if len(rows) > 2 * CHUNK:
-        some = features[rows[:: len(rows) // CHUNK]]
+    if len(rows) > 2 * BATCH:
+        some = features[rows[:: len(rows) // BATCH]]
         column = features[rows, some.std(0).argmax()]
         low = column <= np.median(column)
         if not low.all():
@@ -253,8 +248,7 @@ def choose_held_out(groups: Indices, share: float, seed: int) -> NDArray[np.bool
         if sizes[group] <= left:
             chosen[group] = True
             left -= sizes[group]
-    held: NDArray[np.bool_] = chosen[groups]
-    return held
+    return chosen[groups]
 
 
 def _squared_distances(points: Rows, centroids: Rows) -> NDArray[np.float64]:

@@ -16,10 +16,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from io import BytesIO
-from itertools import islice
+from itertools import batched
+from math import inf
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import IO, Any, NamedTuple, NoReturn
+from typing import IO, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -124,31 +125,13 @@ class _DecodedSplit:
         return np.memmap(self._file, np.uint8, "r", shape=(len(self.items), *shape))
 
 
-def describe_skipped(skipped: dict[str, str], count: int) -> str:
-    """Say which of `count` images were skipped, and why."""
-    listed = [f"{name} ({why})" for name, why in [*skipped.items()][:NAMED]]
-    if len(skipped) > NAMED:
-        listed.append("…")
-    return f"skipped {len(skipped):,} of {count:,} images: {', '.join(listed)}"
-
-
-def raise_no_images(source: str, skipped: dict[str, str]) -> NoReturn:
-    """Raise the TaskError for a source without an image to train on."""
-    if not skipped:
-        raise TaskError(
-            f"{source} contains no images",
-            remedy="give a folder of images, or of folders with images",
-        )
-    reason, _ = Counter(skipped.values()).most_common(1)[0]
-    raise TaskError(f"none of the {len(skipped):,} images in {source} can be read: {reason}")
-
-
 def _label_arrays(train: Sequence[ImageFile], test: Sequence[ImageFile]) -> dict[str, Any]:
     """Return `labels` [n], their `names`, and `test_labels`; nothing if an image has no label."""
     given = [item.label for item in (*train, *test)]
     if "" in given:
         return {}
-    names = sorted({*given}, key=_class_sort_key)
+    # numbers by their value, then words
+    names = sorted({*given}, key=lambda name: (int(name) if name.isdecimal() else inf, name))
     numbers = {name: number for number, name in enumerate(names)}
     labels = np.array([numbers[name] for name in given])
     found: dict[str, Any] = {"labels": labels[: len(train)], "names": np.array(names)}
@@ -157,17 +140,9 @@ def _label_arrays(train: Sequence[ImageFile], test: Sequence[ImageFile]) -> dict
     return found
 
 
-def _class_sort_key(name: str) -> tuple[int, int, str]:
-    """Return the key by which names of classes are sorted: numbers by their value, then words."""
-    if name.isdecimal():
-        return 0, int(name), name
-    return 1, 0, name
-
-
 def _check_image(
     item: ImageFile, size: tuple[int, ...], expected: tuple[int, ...], captions: bool
 ) -> None:
-    """Check the size of an image, and its caption if it needs one."""
     if captions and not item.text and not item.test:
         caption = Path(item.name).with_suffix(".txt")
         raise TaskError(
@@ -203,8 +178,7 @@ def find_images(folder: Path, tell: Tell = ignore_message) -> list[ImageFile]:
 
 
 def visible_files(folder: Path) -> Iterator[Path]:
-    """Yield all files in `folder` that are not hidden, each once even if links lead to its folder
-    again."""
+    """Yield the files in `folder` that are not hidden, each once even if links form a loop."""
     seen = set[tuple[int, int]]()
     for here, folders, names in os.walk(folder, followlinks=True):
         found = os.stat(here)
@@ -234,12 +208,15 @@ def decode_all(
     skipped = dict[str, str]()  # reasons by name
     can_train = False
     whole = f" of {len(items):,}" if isinstance(items, list) else ""
-    _support_heif()
+    with suppress(ImportError):  # for the photographs of iPhones
+        import pillow_heif
+
+        pillow_heif.register_heif_opener()
     with ThreadPoolExecutor(os.cpu_count()) as pool, warnings.catch_warnings():
         warnings.simplefilter("ignore")  # Pillow warns of large images and odd headers
-        left = iter(items)
+
         done = 0
-        while some := list(islice(left, BATCH)):
+        for some in batched(items, BATCH, strict=False):
             tell(f"reading {source}: {done:,}{whole} images")
             for item, image in zip(some, pool.map(partial(_decode_item, size), some), strict=True):
                 if isinstance(image, str):
@@ -249,22 +226,20 @@ def decode_all(
                     yield item, image
             done += len(some)
     if skipped:
-        tell(describe_skipped(skipped, done), lasting=True)
+        listed = [f"{name} ({why})" for name, why in [*skipped.items()][:NAMED]]
+        if len(skipped) > NAMED:
+            listed.append("…")
+        tell(f"skipped {len(skipped):,} of {done:,} images: {', '.join(listed)}", lasting=True)
+    if skipped and not can_train:
+        reason, _ = Counter(skipped.values()).most_common(1)[0]
+        raise TaskError(f"none of the {len(skipped):,} images in {source} can be read: {reason}")
     if not can_train:
-        raise_no_images(source, skipped)
-
-
-def _support_heif() -> None:
-    """Let Pillow read the photographs of iPhones, if the package for it is installed."""
-    with suppress(ImportError):
-        import pillow_heif
-
-        pillow_heif.register_heif_opener()
+        remedy = "give a folder of images, or of folders with images"
+        raise TaskError(f"{source} contains no images", remedy=remedy)
 
 
 def _decode_item(size: Fit, item: ImageFile) -> Image | str:
-    """Decode an item. Return the reason if it is not an image, damaged, or so large that it may be
-    an attack."""
+    """Decode an item, or return why not: it is no image, damaged, or suspiciously large."""
     try:
         return decode(item.file() if callable(item.file) else item.file, size)
     except Exception as error:  # damaged files make Pillow raise many kinds of errors
@@ -288,9 +263,8 @@ def decode(file: Path | bytes, size: Fit = 0) -> Image:
             image = pillow.fromarray((np.asarray(image).clip(0, 65535) >> 8).astype(np.uint8))
         image = image.convert("RGBA")
         if size:
-            image = ImageOps.fit(
-                image, (size, size) if isinstance(size, int) else size(*image.size)
-            )
+            sides = (size, size) if isinstance(size, int) else size(*image.size)
+            image = ImageOps.fit(image, sides)
         page = pillow.new("RGBA", image.size, "white")
         shown = pillow.alpha_composite(page, image).convert("RGB")
     return np.ascontiguousarray(np.asarray(shown).transpose(2, 0, 1))

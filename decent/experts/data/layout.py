@@ -125,8 +125,7 @@ def annotate_images(
 
 
 def _image_files(files: Sequence[str]) -> list[str]:
-    """Return the files that are images by their names. If there are none, any file without a suffix
-    may be one."""
+    """Return the files that are images by their names; without any, those without a suffix."""
     images = [path for path in files if _suffix(path) in SUFFIXES]
     if not images:
         return [path for path in files if not _suffix(path)]
@@ -149,7 +148,6 @@ def _is_mask(stem: str, stems: set[str]) -> bool:
 
 
 def _note_ignored_files(others: Sequence[str], collection: ImageCollection) -> None:
-    """Add a note for the user that counts the ignored files by extension."""
     if not others:
         return
     kinds = Counter(_suffix(path) or "without a suffix" for path in others)

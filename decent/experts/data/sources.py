@@ -53,10 +53,10 @@ CLASS_NAMES = {
 type Rows = slice | Tensor | NDArray[np.integer[Any]]
 CLASSES = 65_536
 """largest number of classes: networks have a vector for each, even if it has no samples"""
-CHUNK = 4096
-"""samples that are processed together"""
-PIECE = 2**22
-"""largest number of values in a chunk: 16 MB fit into the processor's cache"""
+MAX_BATCH_ROWS = 4096
+"""the most samples that are processed together"""
+MAX_BATCH_VALUES = 2**22
+"""largest number of values in a batch: 16 MB fit into the processor's cache"""
 VALUES = 2**26
 """number of values that are enough to estimate statistics of the data"""
 SUFFIXES = (".npy", ".npz", ".safetensors")
@@ -106,8 +106,7 @@ class Data:
         return 0 if self.labels is None else int(self.labels.max()) + 1
 
     def rows(self, indices: Rows) -> Tensor:
-        """Return the samples `indices` as float32 [m, *S]. Raises TaskError if a value is not
-        finite."""
+        """Return the samples `indices` as float32 [m, *S]. Raises TaskError unless all finite."""
         where = indices.numpy() if isinstance(indices, Tensor) else indices
         with np.errstate(over="ignore"):
             rows = torch.from_numpy(np.array(self.x[where], np.float32))
@@ -121,9 +120,9 @@ class Data:
         return (rows - low) * (2 / (high - low)) - 1
 
     @property
-    def chunk_size(self) -> int:
+    def batch_size(self) -> int:
         """The number of samples that are processed together."""
-        return min(CHUNK, max(PIECE // math.prod(self.shape), 1))
+        return min(MAX_BATCH_ROWS, max(MAX_BATCH_VALUES // math.prod(self.shape), 1))
 
     @cached_property
     def statistics_indices(self) -> NDArray[np.int64]:
@@ -131,26 +130,26 @@ class Data:
 
         These are all samples, or a random choice that has `VALUES` values.
         """
-        count = max(VALUES // math.prod(self.shape), CHUNK)
+        count = max(VALUES // math.prod(self.shape), MAX_BATCH_ROWS)
         if count >= len(self):
             return np.arange(len(self))
         return np.sort(stream(0, "some").choice(len(self), count, replace=False))
 
     def chunks(self) -> Iterator[Tensor]:
-        """Yield the samples that statistics are computed from, in float32 chunks [m, *S]."""
-        for start in range(0, len(self.statistics_indices), self.chunk_size):
-            yield self.rows(self.statistics_indices[start : start + self.chunk_size])
+        """Yield the samples that statistics are computed from, in float32 batches [m, *S]."""
+        for start in range(0, len(self.statistics_indices), self.batch_size):
+            yield self.rows(self.statistics_indices[start : start + self.batch_size])
 
     @cached_property
     def digest(self) -> str:
-        """A hexadecimal xxh3-128 hash of the samples, labels and captions, read in chunks."""
+        """A hexadecimal xxh3-128 hash of the samples, labels and captions, read in batches."""
         state = xxhash.xxh3_128()
         for array in (self.x, self.labels, self.texts):
             if array is None:
                 continue
             state.update(f"{array.dtype} {tuple(array.shape)}".replace("torch.", "").encode())
-            for start in range(0, len(array), CHUNK):
-                part = np.ascontiguousarray(array[start : start + CHUNK])
+            for start in range(0, len(array), MAX_BATCH_ROWS):
+                part = np.ascontiguousarray(array[start : start + MAX_BATCH_ROWS])
                 state.update(part.view(np.uint8).data)
         return state.hexdigest()
 
@@ -165,7 +164,8 @@ def load(source: str, **options: Any) -> Data:
     data = _load_source(source, options)
     if span is None:
         return data
-    if not _is_value_range(span):
+    is_pair = isinstance(span, list | tuple) and len(span) == 2
+    if not (is_pair and all(isinstance(each, int | float) for each in span) and span[0] < span[1]):
         raise TaskError(
             f"data.options.range = {span!r} is not a range",
             remedy="write the values for black and white, such as [0, 1]",
@@ -173,13 +173,6 @@ def load(source: str, **options: Any) -> Data:
     low, high = map(float, span)
     test = replace(data.test, span=(low, high)) if data.test else None
     return replace(data, span=(low, high), test=test)
-
-
-def _is_value_range(value: Any) -> bool:
-    """Return whether `value` is a pair of numbers, the lower one first."""
-    if not isinstance(value, list | tuple) or len(value) != 2:
-        return False
-    return all(isinstance(each, int | float) for each in value) and value[0] < value[1]
 
 
 def _load_source(source: str, options: dict[str, Any]) -> Data:
@@ -199,14 +192,12 @@ def _load_source(source: str, options: dict[str, Any]) -> Data:
         if one_per_file or (one_per_file is None and _is_one_sample_per_file(files)):
             return _load_sample_files(files, path.name)
         return _concatenate_data([_read_array_file(file) for file in files], path.name)
-    return convert_to_data(
-        finder.make_by_name("data", source, BUILT_IN, options, TaskError), source
-    )
+    made = finder.make_by_name("data", source, BUILT_IN, options, TaskError)
+    return convert_to_data(made, source)
 
 
 def find_array_files(path: Path) -> list[Path]:
-    """Return the array files in the folder `path`, sorted by name, or `path` itself if it is
-    one."""
+    """Return the array files in the folder `path`, sorted by name, or the file `path` itself."""
     inside = sorted(path.iterdir()) if path.is_dir() else [path]
     return [
         each for each in inside if each.suffix.lower() in SUFFIXES and not each.name.startswith(".")
@@ -398,7 +389,6 @@ def _concatenate_data(parts: list[Data], name: str) -> Data:
 
 
 def _describe_data(data: Data) -> str:
-    """Describe the type, the shape and the fields of `data`."""
     others = {"labels": data.labels, "texts": data.texts, f"the names {data.names}": data.names}
     found = [name for name, there in others.items() if there is not None and len(there)]
     return ", ".join([f"samples {data.x.dtype}{list(data.shape)}", *found])
@@ -415,7 +405,6 @@ def _read_array_file(path: Path) -> Data:
 
 
 def _data_from_arrays(arrays: dict[str, NDArray[Any]], name: str) -> Data:
-    """Convert the arrays of a file to Data, by their names."""
     known = {"x", "labels", "names", "texts", "test_x", "test_labels"}
     if "x" not in arrays or not arrays.keys() <= known:
         raise TaskError(
@@ -431,7 +420,6 @@ def _data_from_arrays(arrays: dict[str, NDArray[Any]], name: str) -> Data:
 
 
 def _map_safetensors(path: Path) -> dict[str, NDArray[Any]]:
-    """Map the tensors of a safetensors file into memory."""
     with safe_open(path, "np") as whole, path.open("rb") as file:  # safe_open checks the header
         names, metadata = whole.keys(), whole.metadata() or {}
         (length,) = struct.unpack("<Q", file.read(8))
@@ -447,7 +435,6 @@ def _map_safetensors(path: Path) -> dict[str, NDArray[Any]]:
 
 
 def _read_npz(path: Path) -> dict[str, NDArray[Any]]:
-    """Read the arrays of a .npz file."""
     with zipfile.ZipFile(path) as archive:
         arrays: dict[str, Any] = {
             info.filename.removesuffix(".npy"): _read_npz_array(path, archive, info)
@@ -463,8 +450,7 @@ def _read_npz_array(path: Path, archive: zipfile.ZipFile, info: zipfile.ZipInfo)
     """Return one array of an archive: mapped into memory, unless it is compressed."""
     if info.compress_type != zipfile.ZIP_STORED:
         with archive.open(info) as packed:
-            whole: NDArray[Any] = np.lib.format.read_array(packed, allow_pickle=False)
-            return whole
+            return np.lib.format.read_array(packed, allow_pickle=False)
     with path.open("rb") as file:
         file.seek(info.header_offset + 26)  # lengths of the name and of the extra field, to skip
         file.seek(sum(struct.unpack("<HH", file.read(4))), 1)

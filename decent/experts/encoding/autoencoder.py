@@ -84,8 +84,7 @@ class Autoencoder(Latent):
 
 
 def load_autoencoder(path: str, shape: tuple[int, ...], device: str | None = None) -> Autoencoder:
-    """Load the autoencoder at `path` for images of `shape`, on `device`, or else on a GPU if
-    there is one."""
+    """Load the autoencoder at `path` for images of `shape`, by default on the best device."""
     kind = model_class("AutoencoderKL")
     remedy = "give an AutoencoderKL of diffusers, such as the folder vae of a pipeline"
     with ConfigError.about(f"data.latent = {PRETRAINED}{path}", remedy=remedy):

@@ -190,8 +190,7 @@ def split_captions(text: Any) -> list[str]:
 
 
 def _find_captions(texts: NDArray[Any]) -> _DistinctCaptions:
-    """Find equal captions by their digests, because all texts together may be larger than
-    memory."""
+    """Find equal captions by their digests, because all texts may not fit into memory."""
     counts = array("q", [0])
     found = bytearray()
     for text in texts:

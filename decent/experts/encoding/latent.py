@@ -9,7 +9,7 @@ z has a mean square of 1 over the data. With one scale for each direction, the l
 noise like content; with one for each expert, their flows would live in different spaces. "none"
 keeps x, divided by s.
 
-Statistics are computed in float64, chunk by chunk, over a random part of large data
+Statistics are computed in float64, batch by batch, over a random part of large data
 (`Data.statistics_indices`). Up to `EXACT` dimensions the covariance is decomposed exactly, above
 that by randomised subspace iteration (Halko et al., arXiv 0909.4061). The largest entry of each
 eigenvector is positive, so that signs are reproducible. "diffusers:PATH" is the space of a
@@ -95,16 +95,14 @@ class Latent(nn.Module):
         return {"size": self.size}
 
     def encode(self, x: Tensor) -> Tensor:
-        """Return the latents [N, *Z] of x [N, *S]. Raises ModelError for samples of another
-        shape."""
+        """Return the latents [N, *Z] of x [N, *S]. Raises ModelError for another shape."""
         check_row_shape(x, self.data_shape, "samples")
         if self.size is None:
             return x / self.scale.to(x.dtype)
         return (x.flatten(1) - self.mean.to(x.dtype)) @ (self.basis / self.scale).to(x.dtype)
 
     def decode(self, z: Tensor) -> Tensor:
-        """Return the samples [N, *S] of z [N, *Z]. Raises ModelError for latents of another
-        shape."""
+        """Return the samples [N, *S] of z [N, *Z]. Raises ModelError for another shape."""
         check_row_shape(z, self.shape, "latents")
         if self.size is None:
             return z * self.scale.to(z.dtype)
@@ -130,10 +128,10 @@ def fit_latent_space(text: str, x: Data | Tensor) -> Latent:
         )
     made = Latent(data.shape, size=size)
     if size is None:
-        squares = sum(float(chunk.double().square().sum()) for chunk in data.chunks())
+        squares = sum(float(batch.double().square().sum()) for batch in data.chunks())
         mean_square = squares / (count * math.prod(data.shape))
     else:
-        sums = (chunk.flatten(1).double().sum(0) for chunk in data.chunks())
+        sums = (batch.flatten(1).double().sum(0) for batch in data.chunks())
         mean: Matrix = reduce(torch.add, sums).numpy() / count
         values, vectors = _leading_eigenvectors(data, mean, size)
         made.mean.copy_(torch.from_numpy(mean))
@@ -174,9 +172,8 @@ def check_row_shape(x: Tensor, shape: tuple[int, ...], what: str) -> None:
     """Raise ModelError if the rows of `x` do not have `shape`."""
     if tuple(x.shape[1:]) != shape:
         expected = ", ".join(map(str, ("N", *shape)))
-        raise ModelError(
-            f"{what} of shape {list(x.shape)} do not fit: the shape must be [{expected}]"
-        )
+        message = f"{what} of shape {list(x.shape)} do not fit: the shape must be [{expected}]"
+        raise ModelError(message)
 
 
 def _leading_eigenvectors(data: Data, mean: Matrix, size: int) -> tuple[Matrix, Matrix]:
@@ -202,8 +199,8 @@ def _leading_eigenvectors(data: Data, mean: Matrix, size: int) -> tuple[Matrix, 
 def _covariance(data: Data, mean: Matrix, basis: Matrix | None = None) -> Matrix:
     """Return the covariance C [D, D], or C·basis [D, w]."""
     image: Matrix = np.zeros((len(mean), len(mean) if basis is None else basis.shape[1]))
-    for chunk in data.chunks():
-        centred = chunk.flatten(1).double().numpy() - mean
+    for batch in data.chunks():
+        centred = batch.flatten(1).double().numpy() - mean
         image += centred.T @ (centred if basis is None else centred @ basis)
     return image / len(data.statistics_indices)
 

@@ -42,7 +42,7 @@ def write_latents(
     table = settings.data
     if table.latent == "none":
         return None
-    size = BATCH if isinstance(encoder, Autoencoder) else data.chunk_size
+    size = BATCH if isinstance(encoder, Autoencoder) else data.batch_size
     parts = [(LATENTS, data, encoder.encode)]
     if data.test is not None:
         parts.append((TESTS, data.test, encoder.encode))

@@ -75,8 +75,7 @@ class Encoder:
 
 
 class TextEncoder(Encoder):
-    """The text encoder that transformers loads from `path`, on `device`, or else on a GPU if there
-    is one.
+    """The text encoder that transformers loads from `path`, by default on the best device.
 
     Raises MissingExtra if transformers is not installed, and ConfigError if `path` is not a text
     encoder.
@@ -85,9 +84,8 @@ class TextEncoder(Encoder):
     def __init__(self, path: str, device: str | None = None) -> None:
         place = find_device(device or best_device())
         library = import_quietly("transformers", f"the text encoder {path}")
-        with ConfigError.about(
-            path, remedy="give a text encoder of transformers with its tokenizer"
-        ):
+        remedy = "give a text encoder of transformers with its tokenizer"
+        with ConfigError.about(path, remedy=remedy):
             check_model_path(path)
             config = library.AutoConfig.from_pretrained(path)
             self.tokenizer: Any = library.AutoTokenizer.from_pretrained(path)
@@ -218,8 +216,7 @@ class PipelineEncoder(Encoder):
 
 
 def load_pretrained_encoder(text: str, device: str | None = None) -> Encoder:
-    """Load the text encoder named by the setting `data.text`. Raises ConfigError for an invalid
-    name."""
+    """Load the text encoder that `data.text` names. Raises ConfigError for an invalid name."""
     if text.startswith(PRETRAINED):
         return TextEncoder(text.removeprefix(PRETRAINED), device)
     if text.startswith(PIPELINE):

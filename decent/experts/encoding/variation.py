@@ -31,8 +31,7 @@ def has_augmentation(table: DataTable) -> bool:
 
 
 def augment_images(x: Tensor, table: DataTable) -> Tensor:
-    """Return images x [N, C, H, W], each mirrored and cropped at random, by torch's global
-    generator."""
+    """Mirror and crop each image of x [N, C, H, W] at random, by torch's global generator."""
     is_mirrored = torch.rand(len(x)) < 0.5 if table.flip else torch.zeros(len(x), dtype=torch.bool)
     return _mirror_and_crop(x, is_mirrored, table.crop)
 

@@ -28,10 +28,20 @@ from decent.experts.export.ordinary import write_ordinary_model
 from decent.experts.export.source import write_code
 from decent.experts.folder import manifest, store
 from decent.experts.folder.single import check_trained
-from decent.experts.folder.store import CONFIG, LATENT, ROUTER, WEIGHTS, NetworkRecord, Pipeline
+from decent.experts.folder.store import Pipeline
 from decent.experts.model.diffusers import Diffusers
 from decent.experts.model.networks import BUILT_IN
-from decent.experts.model.records import Prediction
+from decent.experts.model.records import (
+    CONFIG,
+    LATENT,
+    ROUTER,
+    WEIGHTS,
+    NetworkRecord,
+    Prediction,
+    expert_name,
+    read_record,
+    trained_networks,
+)
 from decent.extras import import_extra
 from decent.files.writing import write_atomic, write_json
 from decent.model.model_file import save_model
@@ -52,8 +62,8 @@ def export(folder: Path, out: Path, single: str = "") -> None:
     if single:
         check_trained(folder, single)
     count = manifest.read(folder).experts
-    experts = [single] if single else [*map(store.expert_name, range(count))]
-    records = store.trained_networks(folder, count)
+    experts = [single] if single else [*map(expert_name, range(count))]
+    records = trained_networks(folder, count)
     for name in experts if single else (*experts, ROUTER):
         _check_exportable(folder / name, records.get(name))
     pipeline = store.open_pipeline(folder, lazy=bool(single))
@@ -78,13 +88,11 @@ def export(folder: Path, out: Path, single: str = "") -> None:
         "shift": sampling.shift,
     }
     write_json(out / "model_index.json", index)
-    write_atomic(
-        out / "README.md", ensemble_model_card(out.absolute().name, pipeline, single).encode()
-    )
+    card = ensemble_model_card(out.absolute().name, pipeline, single)
+    write_atomic(out / "README.md", card.encode())
 
 
 def _check_exportable(place: Path, record: NetworkRecord | None) -> None:
-    """Check that a network can be exported."""
     if record is None:
         raise ModelError(
             f"{place} is missing, but all experts and the router are exported",
@@ -107,13 +115,13 @@ def _write_mixture(folder: Path, out: Path, pipeline: Pipeline, experts: Sequenc
 
     A single expert gets no router.
     """
-    parts = {LATENT: store.record(folder / LATENT)}
+    parts = {LATENT: read_record(folder / LATENT)}
     both: dict[str, Any] = {LATENT: pipeline.latent}
     if len(experts) > 1:
-        parts[ROUTER] = store.record(folder / ROUTER)
+        parts[ROUTER] = read_record(folder / ROUTER)
         both[ROUTER] = pipeline.router
     for k, expert in enumerate(experts):
-        name = store.expert_name(k)
+        name = expert_name(k)
         module, parts[name] = _load_merged_network(folder / expert)
         save_model(out / name / WEIGHTS, module)
     save_model(out / WEIGHTS, nn.ModuleDict(both))
@@ -124,7 +132,7 @@ def _write_mixture(folder: Path, out: Path, pipeline: Pipeline, experts: Sequenc
         "pi": pipeline.pi if len(experts) > 1 else [1.0],
         "classes": [*pipeline.labels.values()],
         "labels": [
-            pipeline.manifest.own_labels(k) if name == store.expert_name(k) else []
+            pipeline.manifest.own_labels(k) if name == expert_name(k) else []
             for k, name in enumerate(experts)
         ],
     }
@@ -154,7 +162,6 @@ def merge_adapters(module: nn.Module) -> None:
 
 
 def _network_config(record: NetworkRecord) -> dict[str, object]:
-    """Return a network's class name and constructor arguments, for the exported config."""
     keys = ("shape", "classes", "outputs")
     return {
         "network": BUILT_IN[record.network].partition(":")[2],

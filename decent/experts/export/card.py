@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from decent.experts.folder.store import DENSE, ROUTER, STUDENT, Pipeline, expert_name
-from decent.experts.model.records import COMMON
+from decent.experts.folder.store import Pipeline
+from decent.experts.model.records import COMMON, DENSE, ROUTER, STUDENT, expert_name
 
 HEAD = """\
 ---

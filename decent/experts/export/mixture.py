@@ -146,6 +146,5 @@ class ExpertMixture(ModelMixin, ConfigMixin):
 def _build_network_by_name(
     network: str, shape: list[int], options: dict[str, Any], **sizes: Any
 ) -> nn.Module:
-    """Return a network, given the name of its class, which is in the same file."""
     made: nn.Module = globals()[network](shape=tuple(shape), **sizes, **options)
     return made

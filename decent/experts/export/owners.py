@@ -76,9 +76,8 @@ def export_mixture(folder: Path, base: BasePipeline, out: Path) -> None:
     code = write_code(out, RoutedPipeline.__module__, end=CLASS.format(kind=kind, absent=absent))
     index = json.loads((out / "model_index.json").read_bytes())
     index.pop("_name_or_path", None)
-    write_json(
-        out / "model_index.json", index | {"_class_name": [code, kind], NUMBER: compat.FORMAT}
-    )
+    index |= {"_class_name": [code, kind], NUMBER: compat.FORMAT}
+    write_json(out / "model_index.json", index)
     readme = README.format(
         name=out.absolute().name,
         base=Path(base.name).name,

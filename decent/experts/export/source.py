@@ -60,20 +60,16 @@ def bundle_source(module: str, also: Iterable[str] = ()) -> str:
         include_definition(*reference.split(":"))
     order = TopologicalSorter({place: sorted(below[place]) for place in sorted(needed)})
     parts = [
-        _join_module_parts(place, needed[place]) for place in order.static_order() if needed[place]
+        "\n".join([f"# {place}\n", *(text for _, text in sorted(needed[place].items()))])
+        for place in order.static_order()
+        if needed[place]
     ]
     said = ast.get_docstring(ast.parse(_module_source(module)), clean=False)
     head = f'"""{said}"""\n\n{FUTURE}\n\n' + "\n".join(sorted(imports - {FUTURE}))
     return re.sub(r"\n{4,}", "\n\n\n", "\n\n\n".join([head, *parts])).rstrip() + "\n"
 
 
-def _join_module_parts(place: str, texts: dict[int, str]) -> str:
-    """Join source snippets of the module `place` in their original order, below its name."""
-    return "\n".join([f"# {place}\n", *(text for _, text in sorted(texts.items()))])
-
-
 def _module_source(module: str) -> str:
-    """Return the source of a module."""
     return Path(str(getattr(find_spec(module), "origin", None))).read_text("utf-8")
 
 

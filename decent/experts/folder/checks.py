@@ -14,11 +14,12 @@ from decent.experts.data.decoding import Tell
 from decent.experts.data.sources import Data
 from decent.experts.encoding import latent
 from decent.experts.encoding.variation import check_augmentation
-from decent.experts.folder import start, store
+from decent.experts.folder import start
 from decent.experts.folder.latent_spaces import needs_fitting, open_latent_space
 from decent.experts.model import networks
 from decent.experts.model.flow import parse_times
 from decent.experts.model.pretrained import find_model, is_pretrained, read_schedule
+from decent.experts.model.records import read_record
 from decent.experts.model.settings import Settings
 from decent.experts.model.strategy import strategy
 from decent.experts.output.picture_grid import are_images
@@ -48,7 +49,7 @@ def check_names(settings: Settings) -> None:
         if is_pretrained(table.start):
             find_model(table.start)
         elif table.start:
-            store.record(Path(table.start))
+            read_record(Path(table.start))
     if is_pretrained(settings.router.start):
         raise ConfigError(
             f"router.start = {settings.router.start!r} is a model of diffusers, which cannot be a "
@@ -171,7 +172,7 @@ def check_brightness(data: Data) -> None:
     """
     if data.x.dtype == np.uint8 or not are_images(data.shape) or min(data.shape[-2:]) < SMALLEST:
         return
-    rows = data.rows(data.statistics_indices[: data.chunk_size])
+    rows = data.rows(data.statistics_indices[: data.batch_size])
     low, high = float(rows.min()), float(rows.max())
     if low < 0 or high == low:
         return

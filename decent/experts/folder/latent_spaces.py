@@ -12,6 +12,7 @@ from decent.errors import ConfigError, InputWarning
 from decent.experts.encoding.autoencoder import PRETRAINED, load_autoencoder
 from decent.experts.encoding.latent import Latent, parse_components
 from decent.experts.folder import store
+from decent.experts.model.records import CONFIG, LATENT, read_record
 
 ENSEMBLE = "ensemble:"
 
@@ -30,8 +31,8 @@ def open_latent_space(name: str, shape: tuple[int, ...], device: str | None = No
         return load_autoencoder(name.removeprefix(PRETRAINED), shape, device)
     if needs_fitting(name):
         return Latent(shape, size=parse_components(name))
-    folder = Path(name.removeprefix(ENSEMBLE)) / store.LATENT
-    if not (folder / store.CONFIG).is_file():
+    folder = Path(name.removeprefix(ENSEMBLE)) / LATENT
+    if not (folder / CONFIG).is_file():
         raise ConfigError(
             f"data.latent = {name!r}, but there is no ensemble at that path",
             remedy="give an ensemble's folder",
@@ -51,8 +52,8 @@ def warn_of_other_latent_space(start: str, digest: str) -> None:
     `digest` is the hash of the current latent encoder.
     """
     ensemble = Path(start).resolve().parent
-    space = ensemble / store.LATENT
-    if (space / store.CONFIG).is_file() and store.record(space).digest != digest:
+    space = ensemble / LATENT
+    if (space / CONFIG).is_file() and read_record(space).digest != digest:
         warnings.warn(
             f"start = {start!r} was trained in another latent space, so its weights are of little "
             f'use. Set data.latent = "{ENSEMBLE}{ensemble}"',

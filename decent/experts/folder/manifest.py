@@ -174,8 +174,7 @@ class Manifest(ManifestFile, frozen=True, kw_only=True):
         return np.flatnonzero((self.tensors["clusters"] == k) & ~self.tensors["held_out"])
 
     def training(self) -> Indices:
-        """Return the samples that are not held out, in ascending order. The router trains on
-        them."""
+        """Return the samples that are not held out, in ascending order."""
         return np.flatnonzero(~self.tensors["held_out"])
 
     def validation(self) -> Indices:
@@ -224,17 +223,13 @@ def read(folder: Path) -> Manifest:
     with TaskError.about(folder / ARRAYS, remedy=AGAIN):
         if digests.compute_digest(folder / ARRAYS) != facts.arrays:
             raise ValueError(f"the file's digest is not {facts.arrays}, which {FILE} records")
-        arrays = _read_arrays(folder / ARRAYS)
+        with safe_open(folder / ARRAYS, "np") as file:
+            stored = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
+            metadata = file.metadata() or {}
+        arrays = compat.upgrade_tensors("partition", stored, metadata, folder / ARRAYS)
         if arrays["clusters"].shape != arrays["held_out"].shape:
             raise ValueError("clusters and held_out have different lengths")
     return Manifest(**msgspec.structs.asdict(facts), tensors=arrays)
-
-
-def _read_arrays(path: Path) -> Arrays:
-    """Return the arrays of partition.safetensors in the present format."""
-    with safe_open(path, "np") as file:
-        arrays = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
-        return compat.upgrade_tensors("partition", arrays, file.metadata() or {}, path)
 
 
 def check(manifest: Manifest, data: Data) -> None:

@@ -51,6 +51,7 @@ from decent.experts.folder.latent_spaces import (
 from decent.experts.folder.manifest import Indices, Manifest
 from decent.experts.model import pretrained
 from decent.experts.model import settings as reading
+from decent.experts.model.records import LATENT
 from decent.experts.model.settings import Settings
 from decent.files import digests
 from decent.inputs import finder
@@ -85,7 +86,7 @@ class Partition:
     @cached_property
     def latent(self) -> Latent:
         """The latent encoder and decoder. Raises ModelError if it changed since partitioning."""
-        return store.load_latent(self.folder / store.LATENT, self.manifest.encoder)
+        return store.load_latent(self.folder / LATENT, self.manifest.encoder)
 
     @cached_property
     def shape(self) -> tuple[int, ...]:
@@ -137,8 +138,7 @@ class Partition:
         return self.data.labels
 
     def lazy_labels(self, indices: Indices, draw: bool = True) -> LazyRows | None:
-        """Return the conditions of the samples `indices`, read only when they are used; None if the
-        models are unconditional."""
+        """Return the conditions of the samples `indices`, read when used; None without any."""
         if self.labels(indices[:1]) is None:
             return None
         return LazyRows(partial(self.labels, draw=draw), indices)
@@ -155,8 +155,7 @@ class Partition:
         return self.latent.encode(variation.augment_images(self.data.rows(indices), table))
 
     def latents(self, indices: Indices, tests: bool = False) -> Tensor:
-        """Return the latents float32 [m, *Z] of the samples `indices` [m], or of the test samples
-        `indices`."""
+        """Return the latents float32 [m, *Z] of the samples, or the test samples, `indices`."""
         if (stored := self._stored_latents(TESTS if tests else LATENTS)) is not None:
             return torch.from_numpy(stored[indices])
         data = self.data.test if tests and self.data.test else self.data
@@ -267,10 +266,8 @@ def partition(
     if settings.expert.start:
         pretrained.copy_model(settings.expert.start, folder)
     if (size := settings.expert.batch_size) < ENOUGH:
-        tell(
-            f"expert.batch_size = {size} is small: the learning rate may be too high for it",
-            lasting=True,
-        )
+        text = f"expert.batch_size = {size} is small: the learning rate may be too high for it"
+        tell(text, lasting=True)
     text_encoder = None
     if settings.data.text:
         text_encoder = texts.load_pretrained_encoder(settings.data.text, device)
@@ -292,7 +289,7 @@ def partition(
         encoder = open_latent_space(latent_name, data.shape, device)
     text_sizes: Any = text_encoder.sizes._asdict() if text_encoder else 0
     checks.check_networks(settings, data.classes, encoder.shape, text_sizes)
-    saved = store.save_latent(folder / store.LATENT, encoder)
+    saved = store.save_latent(folder / LATENT, encoder)
     for table in (settings.expert, settings.router):
         if table.start and not pretrained.is_pretrained(table.start):
             warn_of_other_latent_space(table.start, saved.digest)
@@ -344,7 +341,7 @@ def _with_shift_of_model(settings: Settings, tell: Tell) -> Settings:
 def digest_of_files(source: str, ensemble: Path) -> str:
     """Return a digest of the file or folder `source`; an empty text if it is neither."""
     path = Path(source).expanduser()
-    if source in sources.BUILT_IN or not os.path.exists(path):
+    if source in sources.BUILT_IN or not path.exists():
         return ""
     files = sorted(visible_files(path)) if path.is_dir() else [path]
     files = [each for each in files if not each.resolve().is_relative_to(ensemble.resolve())]
@@ -418,7 +415,6 @@ def _label_counts(data: Data, arrays: Arrays) -> list[list[int]]:
 
 
 def _validation_share(settings: Settings, data: Data) -> float:
-    """Return the fraction of the samples that is held out."""
     share = settings.data.validation
     if share != "auto":
         return share
@@ -457,7 +453,7 @@ def _divide_samples(
         else:
             pin = RowsRecord(data=data.digest, encoder=table.features, rows=len(data))
             rows = cache.compute_rows(
-                folder / ROWS, model, data.rows, pin, data.chunk_size, "computing features", tell
+                folder / ROWS, model, data.rows, pin, data.batch_size, "computing features", tell
             )
         if share > 0:
             tell("looking for near-duplicates")
@@ -472,7 +468,6 @@ def _divide_samples(
 
 
 def _divide_by_label_or_randomly(settings: Settings, data: Data) -> Arrays:
-    """Divide the samples by label, or at random."""
     experts = settings.partition.experts
     if settings.partition.method == "random":
         order = stream(settings.seed, "partition").permutation(len(data))
@@ -491,7 +486,6 @@ def _divide_by_label_or_randomly(settings: Settings, data: Data) -> Arrays:
 def _divide_by_features(
     settings: Settings, rows: NDArray[np.float32], held: NDArray[Any]
 ) -> Arrays:
-    """Divide the samples by clustering their features, `rows`."""
     table = settings.partition
     fine = clusters.find_fine_centroids(rows, table.fine, settings.seed)
     found, _ = clusters.nearest_centroids(rows, fine)

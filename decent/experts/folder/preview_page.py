@@ -152,7 +152,6 @@ def _network_section(home: Path, name: str, share: float | None) -> str:
 
 
 def _render_page(folder: Path, sections: Sequence[str], finished: bool) -> str:
-    """Return the page as HTML."""
     title = f"Samples of {escape(folder.resolve().name)}"
     refresh = "" if finished else f'<meta http-equiv="refresh" content="{REFRESH_S}">\n'
     body = "".join(sections)

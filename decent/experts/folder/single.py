@@ -6,8 +6,9 @@ from torch import nn
 
 from decent.errors import ModelError
 from decent.experts.folder import manifest, store
+from decent.experts.model.records import DENSE, STUDENT, is_trained
 
-COMMANDS = {store.DENSE: "train --dense", store.STUDENT: "distil"}
+COMMANDS = {DENSE: "train --dense", STUDENT: "distil"}
 """the command of `decent experts` that trains each of them"""
 
 
@@ -25,7 +26,7 @@ def open_single_model(folder: Path, name: str, device: str = "cpu") -> nn.Module
 def check_trained(folder: Path, name: str) -> None:
     """Raise ModelError if the ensemble in `folder` has no model called `name`."""
     manifest.read(folder).check_unchanged(f"using the {name} model")
-    if not store.is_trained(folder, name):
+    if not is_trained(folder, name):
         command, *option = COMMANDS[name].split()
         words = " ".join(["decent experts", command, str(folder), *option])
         raise ModelError(f"{folder} has no {name} model", remedy=f"train it: `{words}`")

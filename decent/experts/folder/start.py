@@ -21,7 +21,14 @@ from decent.experts.folder import store
 from decent.experts.model import pretrained
 from decent.experts.model.diffusers import label_sizes, model_class
 from decent.experts.model.pretrained import PretrainedModel, is_pretrained
-from decent.experts.model.records import CONFIG, LATENT, PRETRAINED, WEIGHTS, NetworkRecord
+from decent.experts.model.records import (
+    CONFIG,
+    LATENT,
+    PRETRAINED,
+    WEIGHTS,
+    NetworkRecord,
+    read_record,
+)
 from decent.experts.model.settings import TrainingTable
 from decent.model.model_file import load_state
 
@@ -56,8 +63,7 @@ def describe_network(
 
 
 def build_network(record: NetworkRecord, start: str) -> nn.Module:
-    """Return a network described by `record`, with the weights in the folder `start` if one is
-    given."""
+    """Return the network of `record`, with the weights in the folder `start` if that is given."""
     if is_pretrained(start):
         return _build_pretrained(record, start)
     module = record.build()
@@ -93,7 +99,6 @@ def _resized_class_tables(tensors: Mapping[str, Tensor], module: nn.Module) -> d
 def _pretrained_options(
     table: TrainingTable, shape: tuple[int, ...], classes: int
 ) -> dict[str, Any]:
-    """Return the constructor options for an expert that starts from a pretrained model."""
     found = pretrained.find_model(table.start)
     given = dict(table.options)
     if given.pop("model", found.model) != found.model:
@@ -149,7 +154,7 @@ def _latent_scale(start: str) -> float:
     folder = path.parent / LATENT
     if path.name != PRETRAINED or not (folder / CONFIG).is_file():  # before the partition
         return 1.0
-    if store.record(folder).network != Latent.network:
+    if read_record(folder).network != Latent.network:
         return 1.0
     return store.load_latent(folder).scale.item()
 

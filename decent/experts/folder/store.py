@@ -36,16 +36,13 @@ from decent.experts.model.flow import AsVelocity, Model, Relabelled, inputs_on_d
 from decent.experts.model.pretrained import tensors_of_matching_shape
 from decent.experts.model.records import (
     CONFIG,
-    DENSE,
     LATENT,
     PRETRAINED,
     ROUTER,
-    STUDENT,
     WEIGHTS,
     NetworkRecord,
     Prediction,
     expert_name,
-    is_trained,
     trained_networks,
 )
 from decent.experts.model.records import read_record as record
@@ -60,19 +57,6 @@ from decent.model.vector import learnable_parameters
 
 TEXT = "text"
 NOT_FOR_DIFFUSERS = {"metadata": {}, "weight_map": {"": "first run `decent experts export`"}}
-__all__ = [
-    "CONFIG",
-    "DENSE",
-    "LATENT",
-    "ROUTER",
-    "STUDENT",
-    "NetworkRecord",
-    "expert_name",
-    "is_trained",
-]
-__all__ += ["record", "trained_networks"]
-__all__ += ["TEXT", "WEIGHTS", "Pipeline", "lazily", "load", "load_latent", "open_pipeline", "save"]
-__all__ += ["save_latent"]
 
 
 # single networks
@@ -158,9 +142,8 @@ def _load_base_model_tensors(folder: Path, digest: str, module: nn.Module) -> di
 
 def save_latent(folder: Path, latent: Latent) -> NetworkRecord:
     """Write the tensors and config.json of a latent encoder to `folder`."""
-    return save(
-        folder, latent, NetworkRecord(latent.network, latent.data_shape, options=latent.options)
-    )
+    description = NetworkRecord(latent.network, latent.data_shape, options=latent.options)
+    return save(folder, latent, description)
 
 
 def load_latent(folder: Path, digest: str = "") -> Latent:
@@ -326,21 +309,12 @@ def _check_network_fits(
     """Raise ModelError unless the network was trained under this name, on this data partition."""
     outputs = divided.experts if name == ROUTER else None
     place = f"{name} of {divided.arrays}"
+    found = record.place or place
     for what, given, expected, remedy in (
-        (
-            "has samples of",
-            list(record.shape),
-            list(encoder.shape),
-            "use networks of one partition",
-        ),
+        ("has samples of", [*record.shape], [*encoder.shape], "use networks of one partition"),
         ("has outputs", record.outputs, outputs, "train it again"),
         ("has classes", record.classes, classes, "train all with the same data.conditional"),
-        (
-            "was trained as",
-            record.place or place,
-            place,
-            "copy the right network, or train it again",
-        ),
+        ("was trained as", found, place, "copy the right network, or train it again"),
     ):
         if given != expected:
             raise ModelError(f"{folder / name} {what} {given}, not {expected}", remedy=remedy)

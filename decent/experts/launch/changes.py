@@ -19,10 +19,18 @@ from msgspec.structs import replace
 from decent.errors import ConfigError, ModelError, TaskError
 from decent.experts.data import cache, decoding, sources
 from decent.experts.folder import manifest, partition, staging, store
-from decent.experts.folder.store import LATENT, ROUTER
 from decent.experts.launch.parallel import run_folder
 from decent.experts.model import settings as reading
-from decent.experts.model.records import COMMON, PRETRAINED, SINGLE_MODELS, expert_name
+from decent.experts.model.records import (
+    COMMON,
+    LATENT,
+    PRETRAINED,
+    ROUTER,
+    SINGLE_MODELS,
+    WEIGHTS,
+    expert_name,
+    read_record,
+)
 from decent.experts.owners.ensemble import is_owners_folder
 from decent.files import digests
 from decent.files.outputs import new_folder
@@ -45,7 +53,7 @@ def add(folder: Path, source: str, keys: Sequence[str], train: Train, progress: 
     key = [source, partition.digest_of_files(source, folder), *keys]
     with _changing(folder, key) as (work, experts):
         settings = reading.load(folder / reading.FILE, keys)
-        if any(path.glob(f"{store.WEIGHTS}*")) or is_owners_folder(path):
+        if any(path.glob(f"{WEIGHTS}*")) or is_owners_folder(path):
             member = _read_expert_of_other(folder, path.resolve(), experts)
             _check_is_new(source, member.data, member.cluster, experts)
         else:
@@ -113,7 +121,7 @@ def _read_expert_of_other(folder: Path, path: Path, experts: Experts) -> manifes
         needed = f"{manifest.FILE}, {manifest.ARRAYS}, {reading.FILE} and {LATENT}/"
         remedy = f"give a folder expert_K, with {needed} next to it"
         raise ModelError(f"{path} is no expert of an ensemble", remedy=remedy)
-    theirs, ours = store.record(path), store.record(next(iter(experts)))
+    theirs, ours = read_record(path), read_record(next(iter(experts)))
     space = store.load_latent(folder / LATENT).state_dict().values()
     is_same_space = all(map(torch.equal, other.latent.state_dict().values(), space))
     is_conditional = bool(other.manifest.text or theirs.classes)
@@ -159,7 +167,7 @@ def _partition_new_data(
     if (folder / PRETRAINED).is_dir():
         _link(folder / PRETRAINED, own / PRETRAINED)
         start = f"diffusers:{own.resolve() / PRETRAINED}"
-    elif settings.common_steps and (common := store.record(next(iter(experts))).common):
+    elif settings.common_steps and (common := read_record(next(iter(experts))).common):
         store.load(folder / COMMON, digest=common)
         start = str(folder.resolve() / COMMON)
     alone = replace(

@@ -44,8 +44,7 @@ class TrainingsView(LiveView):
 
 
 def describe_trainings(statuses: Sequence[WorkerStatus]) -> str:
-    """Return one line such as "training: 8 networks, 5 waiting, 1 done, steps 0–4100 of 8000, loss
-    0.81"."""
+    """Return a line like "training: 8 networks, 1 done, steps 0–4100 of 8000, loss 0.81"."""
     if not statuses:
         return "starting"
     states = [each.get("state") for each in statuses]

@@ -14,7 +14,7 @@ from typing import Any, BinaryIO
 from decent.errors import RuntimeFault
 from decent.files import arrivals, digests
 
-PIECE_BYTES = 1 << 20
+MESSAGE_BYTES = 1 << 20
 UNFINISHED = ".arriving"
 CHECKPOINTS = "checkpoints"
 
@@ -51,7 +51,7 @@ class LocalFiles:
 
     def read(self, name: str, offset: int) -> bytes:
         self._held[name].seek(offset)
-        return self._held[name].read(PIECE_BYTES)
+        return self._held[name].read(MESSAGE_BYTES)
 
     def release(self, names: list[str]) -> None:
         for name in names:
@@ -115,6 +115,6 @@ def _copy(source: Files, target: Files, name: str, size: int) -> None:
     start, known = target.known_part(name + UNFINISHED, size)
     if start and source.digest(name, start) != known:
         start = 0
-    for offset in range(start, size, PIECE_BYTES) or [size]:
+    for offset in range(start, size, MESSAGE_BYTES) or [size]:
         target.write(name, offset, source.read(name, offset)[: size - offset])
     target.complete(name, digest)

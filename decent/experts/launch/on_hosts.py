@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from functools import partial
+from itertools import batched
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,7 @@ from decent.experts.encoding.latent_files import LATENTS, TESTS, VARIED
 from decent.experts.folder.partition import FEATURES, LABELS, open_partition
 from decent.experts.launch.agent import ENSEMBLE, HOME, POLL_S
 from decent.experts.launch.common_run import common_run
-from decent.experts.launch.mirror import PIECE_BYTES, LocalFiles, mirror, newest_checkpoint
+from decent.experts.launch.mirror import MESSAGE_BYTES, LocalFiles, mirror, newest_checkpoint
 from decent.experts.launch.parallel import needs_training, run_folder
 from decent.experts.launch.remote_host import HostLost, RemoteHost
 from decent.experts.model.records import COMMON, ROUTER, SINGLE_MODELS, expert_name
@@ -172,10 +173,9 @@ class JobOnHosts:
             if (self._folder / name).exists():
                 stored = np.load(self._folder / name, "r")
                 lacking = host.lacking_rows(name, stored.shape, rows)
-                size = max(1, PIECE_BYTES // stored[0].nbytes)
-                for start in range(0, len(lacking), size):
-                    piece = lacking[start : start + size]
-                    host.write_rows(name, piece, stored[piece].tobytes())
+                size = max(1, MESSAGE_BYTES // stored[0].nbytes)
+                for some in map(list, batched(lacking, size, strict=False)):
+                    host.write_rows(name, some, stored[some].tobytes())
 
     def _folder_with(self, name: str) -> Path:
         """Return a folder with the labels or all data, as a partition reads them from its own."""
@@ -296,9 +296,8 @@ class JobOnHosts:
         checkpoints = f"training/{name}/workers/0/checkpoints"
 
         def copy_checkpoint() -> None:
-            if newest_checkpoint(host.names(checkpoints)) > newest_checkpoint(
-                self._here.names(checkpoints)
-            ):
+            theirs = newest_checkpoint(host.names(checkpoints))
+            if theirs > newest_checkpoint(self._here.names(checkpoints)):
                 mirror(host, self._here, unfinished)
 
         verb = "continues" if newest_checkpoint(self._here.names(checkpoints)) else "trains"

@@ -19,9 +19,8 @@ from typing import Any, cast
 
 from decent.errors import InputError
 from decent.experts.folder.preview_page import remove_previews
-from decent.experts.folder.store import is_trained
 from decent.experts.launch.training_settings import budget_at_start, check_unchanged, settings_file
-from decent.experts.model.records import BASELINES
+from decent.experts.model.records import BASELINES, is_trained
 from decent.experts.task import training_config
 from decent.files.records import WorkerStatus
 from decent.files.run_folder import RunFolder
@@ -92,7 +91,6 @@ def train(
 
 
 def _remove_unfinished(folder: Path, name: str) -> None:
-    """Remove what an unfinished training of the network `name` has left."""
     shutil.rmtree(run_folder(folder, name), ignore_errors=True)
     settings_file(folder, name).unlink(missing_ok=True)
 

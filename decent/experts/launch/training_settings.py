@@ -12,8 +12,8 @@ import msgspec
 
 from decent.config import Config, Strict
 from decent.errors import ConfigError
-from decent.experts.folder.store import ROUTER
 from decent.experts.model import settings as reading
+from decent.experts.model.records import ROUTER
 from decent.experts.model.settings import (
     CommonTable,
     RouterTable,
@@ -88,7 +88,6 @@ def _relevant_settings(folder: Path, name: str, config: Config) -> TrainingSetti
 
 
 def _describe_differences(before: TrainingSettings, now: TrainingSettings) -> list[str]:
-    """Return a text for each setting that differs."""
     old, new = (dict(flatten_settings(msgspec.to_builtins(each))) for each in (before, now))
     return [
         f"{key.removeprefix('settings.')} is now {new.get(key)!r}, and was {old.get(key)!r}"

@@ -47,7 +47,7 @@ LEAST_SIGNAL = 0.005
 """smallest α for which noise is converted: errors of the data are at most 200 times larger"""
 
 
-class InputOutputCoefficients(NamedTuple):
+class Coefficients(NamedTuple):
     """The coefficients of the noised input (`x`) and the model's output (`o`) in a linear sum."""
 
     x: Tensor
@@ -131,24 +131,18 @@ class Conversion(nn.Module):
         low, high = angles[above - 1], angles[above]
         return above - 1 + ((angle - low) / (high - low)).clamp(0, 1)
 
-    def _data_and_noise_factors(
-        self, t: Tensor
-    ) -> tuple[InputOutputCoefficients, InputOutputCoefficients]:
+    def _data_and_noise_factors(self, t: Tensor) -> tuple[Coefficients, Coefficients]:
         """Return the coefficients that recover data and noise from the model's input and output."""
         zero, one = torch.zeros_like(t), torch.ones_like(t)
         if self.kind == "velocity":
             sigma = t / ((1 - t) / self.scale + t)
-            return InputOutputCoefficients(one, -sigma), InputOutputCoefficients(one, 1 - sigma)
+            return Coefficients(one, -sigma), Coefficients(one, 1 - sigma)
         angle = self._noise_angle(t).clamp(max=self.last)
         if self.kind == "data":
             angle = angle.clamp(min=self.first)
         alpha, sigma = angle.cos(), angle.sin()
         if self.kind == "noise":
-            return InputOutputCoefficients(1 / alpha, -sigma / alpha), InputOutputCoefficients(
-                zero, one
-            )
+            return Coefficients(1 / alpha, -sigma / alpha), Coefficients(zero, one)
         if self.kind == "v":
-            return InputOutputCoefficients(alpha, -sigma), InputOutputCoefficients(sigma, alpha)
-        return InputOutputCoefficients(zero, one), InputOutputCoefficients(
-            1 / sigma, -alpha / sigma
-        )
+            return Coefficients(alpha, -sigma), Coefficients(sigma, alpha)
+        return Coefficients(zero, one), Coefficients(1 / sigma, -alpha / sigma)

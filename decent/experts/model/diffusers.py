@@ -14,18 +14,17 @@ with text get captions: their tokens, with a mask if the model takes one, and th
 Without captions, they get one learned token and one learned pooled vector for each label.
 
     build("diffusers", (4, 32, 32), classes=10, model="DiTTransformer2DModel", config={…})
-    Diffusers.of(DiTTransformer2DModel.from_pretrained(folder), classes=10)
 """
 
 import inspect
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from decent.errors import ModelError
+from decent.experts.model.captions import Text
 from decent.experts.model.conversion import Conversion
 from decent.extras import import_extra
 
@@ -61,7 +60,7 @@ class Diffusers(nn.Module):
         outputs: int | None = None,
         model: str = "DiTTransformer2DModel",
         config: dict[str, Any] | None = None,
-        text: int | Mapping[str, int] | None = None,
+        text: Text | None = None,
         schedule: dict[str, Any] | None = None,
         scale: float = 1.0,
         lora: int = 0,
@@ -80,6 +79,8 @@ class Diffusers(nn.Module):
             complete |= text_sizes(kind, complete, caption_sizes(text))
         with ModelError.about(model, remedy="use a configuration that diffusers accepts"):
             made = kind(**complete)
+        super().__init__()
+        self.model = made
         self._add_condition_layers(made, classes, text)
         self.conversion = Conversion(schedule, scale)
         if empty_caption and self.text:
@@ -88,21 +89,7 @@ class Diffusers(nn.Module):
         if lora:
             add_adapters(made, lora)
 
-    @classmethod
-    def of(
-        cls, model: nn.Module, classes: int = 0, text: int | Mapping[str, int] | None = None
-    ) -> Diffusers:
-        """Wrap an existing model. Its label embedding must have `classes` + 1 rows."""
-        wrapper = cls.__new__(cls)
-        wrapper._add_condition_layers(model, classes, text)
-        return wrapper
-
-    def _add_condition_layers(
-        self, model: nn.Module, classes: int, text: int | Mapping[str, int] | None
-    ) -> None:
-        super().__init__()
-        self.model = model
-        self.conversion = Conversion()
+    def _add_condition_layers(self, model: nn.Module, classes: int, text: Text | None) -> None:
         self.classes = classes
         self.text = caption_sizes(text) if text else None
         config: Any = model.config
@@ -141,9 +128,8 @@ class Diffusers(nn.Module):
 
     def forward(self, x: Tensor, t: Tensor, condition: Tensor | None = None) -> Tensor:
         """Return the velocity [N, C, H, W]."""
-        given = (
-            self._caption_inputs(t, condition) if self.text else self._label_inputs(t, condition)
-        )
+        make_inputs = self._caption_inputs if self.text else self._label_inputs
+        given = make_inputs(t, condition)
         sides = t.new_tensor([PIXELS * side for side in x.shape[2:]]).expand(len(x), 2)
         pooled = given.pop("pooled", None)
         if self.takes_text_and_size:
@@ -203,21 +189,6 @@ class Diffusers(nn.Module):
             given["pooled"] = torch.where(is_missing[:, None], self.no_pooled, pooled)
         return given
 
-    def save_pretrained(self, folder: str | Path) -> None:
-        """Save the model alone, in the format of diffusers.
-
-        Raises ModelError if it does not predict velocities of the latents themselves, because
-        whoever loads it would take it for such a model.
-        """
-        if self.conversion.kind != "velocity" or self.conversion.scale != 1:
-            raise ModelError(
-                f"this {type(self.model).__name__} predicts {self.conversion.kind} for data that "
-                f"are {self.conversion.scale:.3g} times the latents, so it cannot be saved alone",
-                remedy="draw from it with `decent experts sample`",
-            )
-        model: Any = self.model
-        model.save_pretrained(folder)
-
 
 def model_class(name: str) -> Any:
     """Return the model class of diffusers called `name`.
@@ -267,7 +238,7 @@ def label_sizes(kind: Any, classes: int) -> dict[str, int]:
     return {"num_class_embeds": classes + 1} if classes else {}
 
 
-def caption_sizes(text: int | Mapping[str, int]) -> dict[str, int]:
+def caption_sizes(text: Text) -> dict[str, int]:
     """Return the sizes of captions: `tokens`, `width` and `pooled`.
 
     Captions that are vectors have one token, which is also the pooled vector.

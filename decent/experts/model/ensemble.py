@@ -36,8 +36,7 @@ Answer = tuple[Tensor, Tensor]
 
 
 class Guided(nn.Module):
-    """`model` with classifier-free guidance by `scale`: 0 ignores the condition, 1 is the model
-    itself.
+    """`model` with classifier-free guidance: `scale` 0 ignores the condition, 1 adds nothing.
 
     Both halves are computed in one call with 2N rows. Raises ConfigError for a scale that is not
     finite.
@@ -152,25 +151,22 @@ class Ensemble(nn.Module):
         finite, and ModelError for an answer of the wrong shape or a router for another number of
         experts.
         """
-        trajectories = self._trajectories or Trajectories.of(
-            self.rows, range(len(x) // (1 + halves))
-        )
+        samples = len(x) // (1 + halves)
+        trajectories = self._trajectories or Trajectories.of(self.rows, range(samples))
+        count = len(trajectories.rows)
         logits, prior = self._router_logits(x, t, condition, trajectories)
         while True:
             weights = self._expert_weights(logits, t, trajectories, halves)
             answers, lost = self._ask_experts(x, t, condition, weights)
             if not lost:
                 break
-            self._mark_lost_experts(lost, logits[: len(trajectories.rows)], t, trajectories, prior)
+            self._mark_lost_experts(lost, logits[:count], t, trajectories, prior)
         self.rows += len(x)
         if self.on_weights is not None:
-            self.on_weights(
-                t[: len(trajectories.rows)], weights[: len(trajectories.rows)], trajectories
-            )
+            self.on_weights(t[:count], weights[:count], trajectories)
         return _weighted_sum(x, weights, answers)
 
     def _check_parts_fit(self, shares: int | None) -> None:
-        """Check that experts, router, shares and strategy fit together."""
         count = len(self.experts)
         if count == 0:
             raise ConfigError("an ensemble needs at least one expert, but there are no experts")
@@ -283,12 +279,8 @@ def _weighted_sum(x: Tensor, weights: Tensor, answers: dict[int, Answer]) -> Ten
     for k, (rows, answer) in sorted(answers.items()):
         mixed.index_add_(0, rows, broadcast_times(weights[rows, k], x) * answer.to(x))
     if not (mixed.sum().isfinite() or mixed.isfinite().all()):  # the sum is faster
-        wrong = [
-            str(k) for k, (_, answer) in sorted(answers.items()) if not answer.isfinite().all()
-        ]
-        raise RuntimeFault(
-            f"velocities of expert {', '.join(wrong)} are not finite. Train it again"
-        )
+        wrong = ", ".join(str(k) for k in sorted(answers) if not answers[k][1].isfinite().all())
+        raise RuntimeFault(f"velocities of expert {wrong} are not finite. Train it again")
     return mixed
 
 
@@ -307,7 +299,6 @@ def _start_expert(expert: Model, steps: EulerSteps | None, *inputs: Any) -> Call
 
 
 def _checked_answer(k: int, answer: Tensor, shape: tuple[int, ...]) -> Tensor:
-    """Return the answer of expert `k` if it has the right shape. Raises ModelError otherwise."""
     if answer.shape != shape:
         raise ModelError(
             f"expert {k} returns {tuple(answer.shape)} for samples {shape}",
@@ -318,7 +309,6 @@ def _checked_answer(k: int, answer: Tensor, shape: tuple[int, ...]) -> Tensor:
 
 @contextmanager
 def _recording_lost_expert(k: int, lost: dict[int, ExpertLost]) -> Iterator[None]:
-    """Store an ExpertLost that is raised inside as the reason why expert `k` is lost."""
     try:
         yield
     except ExpertLost as error:

@@ -1,5 +1,4 @@
-"""Flow matching: paths from data to noise, what networks predict on them, and their training
-losses.
+"""Flow matching: paths from data to noise, what networks predict on them, and their losses.
 
 Gaussian paths x_t = α_t x₀ + σ_t ε go from data at t = 0 to noise at t = 1, with the velocity u =
 α' x₀ + σ' ε given x₀ (Lipman et al., arXiv 2210.02747; Liu et al., arXiv 2209.03003):
@@ -90,10 +89,8 @@ def add_noise(path: Path, x0: Tensor, noise: Tensor, t: Tensor) -> Tensor:
 
 def velocity(path: Path, x0: Tensor, noise: Tensor, t: Tensor) -> Tensor:
     """Return the flow-matching target: the time derivative α' x₀ + σ' ε of the noised sample."""
-    return (
-        broadcast_times(path.alpha_rate(t), x0) * x0
-        + broadcast_times(path.sigma_rate(t), x0) * noise
-    )
+    alpha_rate = broadcast_times(path.alpha_rate(t), x0)
+    return alpha_rate * x0 + broadcast_times(path.sigma_rate(t), x0) * noise
 
 
 def device_of(model: Model) -> torch.device:
@@ -147,9 +144,8 @@ class AsVelocity(nn.Module):
         if own is self.path and kind == "velocity" and scale == 1:
             return self.module(x, t, condition)
         own_t = t if own is self.path else own.at_ratio(self.path.sigma(t) / self.path.alpha(t))
-        own_x = x * broadcast_times(
-            _signal_and_noise_norm(own, own_t) / _signal_and_noise_norm(self.path, t), x
-        )
+        ratio = _signal_and_noise_norm(own, own_t) / _signal_and_noise_norm(self.path, t)
+        own_x = x * broadcast_times(ratio, x)
         output = self.module(own_x, own_t * scale, condition)
         x0, noise = _data_and_noise(kind, own, own_x, own_t, output)
         return velocity(self.path, x0, noise, t)
@@ -176,7 +172,6 @@ def _signal_and_noise_norm(path: Path, t: Tensor) -> Tensor:
 def _data_and_noise(
     kind: str, path: Path, x: Tensor, t: Tensor, output: Tensor
 ) -> tuple[Tensor, Tensor]:
-    """Recover the clean data and the noise from a network's `output` at x, t."""
     alpha, sigma = path.alpha(t), path.sigma(t)
     a, b = {
         "velocity": (path.alpha_rate(t), path.sigma_rate(t)),
@@ -266,9 +261,8 @@ def _noised_inputs(
     """Noise the samples x at random times. Return the model's inputs and the target velocities."""
     t = draw_times(len(x), table.times)
     noise = torch.randn_like(x)
-    x, t, condition = inputs_on_device(
-        device_of(model), x, t, drop_labels(labels, table.drop_condition)
-    )
+    labels = drop_labels(labels, table.drop_condition)
+    x, t, condition = inputs_on_device(device_of(model), x, t, labels)
     noise = noise.to(x.device)
     return (add_noise(LINEAR, x, noise, t), t, condition), velocity(LINEAR, x, noise, t)
 

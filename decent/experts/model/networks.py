@@ -248,9 +248,8 @@ class DiT(nn.Module):
         self.patch = patch
         self.outputs = outputs
         self.enter = nn.Conv2d(channels, width, patch, stride=patch)
-        self.register_buffer(
-            "places", position_embedding(height // patch, across // patch, width), persistent=False
-        )
+        places = position_embedding(height // patch, across // patch, width)
+        self.register_buffer("places", places, persistent=False)
         self.token = None if outputs is None else nn.Parameter(0.02 * torch.randn(width))
         self.conditioning = Conditioning(width, classes, text or 0)
         self.blocks = nn.ModuleList(DiTBlock(width, heads, expansion) for _ in range(depth))
@@ -269,21 +268,14 @@ class DiT(nn.Module):
             h = h[:, :1]
         shift, scale = self.last(known)[:, None].chunk(2, dim=-1)
         out: Tensor = self.leave(norm_scale_and_shift(h, shift, scale))
-        return (
-            out[:, 0]
-            if self.token is not None
-            else skip * x + inverse * self._tokens_to_images(out, x)
-        )
-
-    def _tokens_to_images(self, tokens: Tensor, like: Tensor) -> Tensor:
-        """Assemble tokens [N, H/p · W/p, C·p²] into images [N, C, H, W]."""
-        whole: Tensor = F.fold(tokens.mT, like.shape[2:], self.patch, stride=self.patch)
-        return whole
+        if self.token is not None:
+            return out[:, 0]
+        images: Tensor = F.fold(out.mT, x.shape[2:], self.patch, stride=self.patch)
+        return skip * x + inverse * images
 
 
 class DiTBlock(nn.Module):
-    """Attention and MLP over tokens [N, T, width], modulated by the condition's vector [N,
-    width]."""
+    """Attention and MLP over tokens [N, T, width], modulated by the condition [N, width]."""
 
     def __init__(self, width: int, heads: int, expansion: int) -> None:
         super().__init__()
@@ -325,7 +317,6 @@ def norm_scale_and_shift(h: Tensor, shift: Tensor, scale: Tensor) -> Tensor:
 def _check_dit_options(
     shape: tuple[int, ...], patch: int, width: int, depth: int, heads: int
 ) -> None:
-    """Check that the options of a DiT fit samples of `shape`."""
     if len(shape) != 3:
         raise ModelError(
             f"network 'dit' needs images [C, H, W], but samples are {list(shape)}",

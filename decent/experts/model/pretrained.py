@@ -137,7 +137,6 @@ def _read_json(file: Path) -> dict[str, Any] | None:
 
 
 def _explain_missing(start: str, folder: Path) -> ConfigError:
-    """Return the error for a `folder` without a model of diffusers."""
     subject = f"expert.start = {start!r}"
     names = {each.name for each in folder.iterdir()}
     if names & {"pytorch_lora_weights.safetensors", "adapter_config.json"}:

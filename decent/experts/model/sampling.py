@@ -116,14 +116,8 @@ def sample(
                 on_step(done * steps + step, len(parts) * steps)
 
         x[rows] = run.integrate(x[rows], own, trajectories, report)
-    settings = {
-        "method": method,
-        "steps": run.steps,
-        "guidance": guidance,
-        "shift": shift,
-        "seed": seed,
-    }
-    return Samples(x, settings | {"shape": list(x.shape)} | run.metadata())
+    settings = {"method": method, "steps": run.steps, "guidance": guidance, "shift": shift}
+    return Samples(x, settings | {"seed": seed, "shape": list(x.shape)} | run.metadata())
 
 
 class _SamplingRun:
@@ -257,9 +251,8 @@ def make_solver(
         )
 
     def solve_fixed_steps(field: Field, x: Tensor, steps: int, on_step: Progress) -> Tensor:
-        return _integrate_fixed_steps(
-            shifted_times(steps, shift), field, x, on_step, once=method == "euler"
-        )
+        times = shifted_times(steps, shift)
+        return _integrate_fixed_steps(times, field, x, on_step, once=method == "euler")
 
     return solve_fixed_steps
 

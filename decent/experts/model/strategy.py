@@ -165,7 +165,6 @@ def _ancestral_mask(logits: Tensor, trajectories: Trajectories) -> Tensor:
 
 
 def _true_cluster_mask(logits: Tensor, trajectories: Trajectories) -> Tensor:
-    """Return a mask of the true cluster of each row."""
     known = trajectories.kept()
     if (known < 0).any():
         raise ConfigError(
@@ -324,12 +323,8 @@ def _parse_choice(text: str) -> RoutingRule:
 
 def _parse_number(text: str, number: str, kind: type) -> Any:
     """Convert a number: an int must be 1 or more, a float must be from 0 to 1."""
-    if kind is int:
-        what = "a whole number of 1 or more"
-        low, high = 1, 1 << 20
-    else:
-        what = "a number from 0 to 1"
-        low, high = 0, 1
+    what = "a whole number of 1 or more" if kind is int else "a number from 0 to 1"
+    low, high = (1, 1 << 20) if kind is int else (0, 1)
     with suppress(ValueError):
         if low <= (value := kind(number)) <= high:
             return value

@@ -85,10 +85,8 @@ class ImageFolder:
         """Write the images x [N, *S] with these numbers."""
         with explaining_write_errors(self.path):
             for number, image in zip(numbers, x, strict=True):
-                write_atomic(
-                    self.path / _file_name(number),
-                    picture_grid.grid_as_png(image[None], smallest=1),
-                )
+                png = picture_grid.grid_as_png(image[None], smallest=1)
+                write_atomic(self.path / _file_name(number), png)
 
     def write_metadata(self, rows: Sequence[Mapping[str, str]]) -> None:
         """Write metadata.jsonl, with one row such as {"label": "cat"} for each image in order."""

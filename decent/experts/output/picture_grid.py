@@ -1,5 +1,4 @@
-"""Writes samples as a picture or as tensors, with a JSON file next to it that says how they were
-drawn.
+"""Writes samples as a picture or as tensors, with a JSON file that says how they were drawn.
 
 A picture is a grid of images, as PNG. A .safetensors file contains `x` [N, *S], `labels` [N] if
 there are any, and the content of the JSON file in its header.
@@ -13,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from PIL import Image, ImageOps
 from safetensors import torch as safetensors
 from torch import Tensor
 from torch.nn.functional import pad
@@ -63,7 +63,6 @@ def labels(label: str | None, count: int, known: Mapping[str, int]) -> Tensor | 
 
 
 def _list_valid_labels(known: list[str]) -> str:
-    """List the valid labels for an error message."""
     if not known:
         return "it was trained without labels"
     if len(known) > 2 and known == [str(k) for k in range(len(known))]:
@@ -122,7 +121,6 @@ def grid_as_png(x: Tensor, columns: int | None = None, smallest: int = SEEN) -> 
 
     Images whose height is below `smallest` pixels are enlarged by a whole number.
     """
-    from PIL import Image, ImageOps
 
     page = grid(x, columns).numpy()
     image = Image.fromarray(page[..., 0] if page.shape[-1] == 1 else page)

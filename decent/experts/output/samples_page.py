@@ -42,8 +42,6 @@ def render_samples_page(
 
 
 def _plot_leading_experts(leaders: np.ndarray[Any, Any]) -> Plot:
-    """Return the plot of the leading expert of each sample over time."""
-
     def draw(axes: Any) -> None:
         from matplotlib import colormaps
         from matplotlib.colors import to_rgb

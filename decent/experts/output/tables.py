@@ -87,8 +87,7 @@ def render_calibration(report: Mapping[str, Any]) -> RenderableType:
 
 
 def render_losses(report: Mapping[str, Any]) -> RenderableType:
-    """Return a row for each model and strategy: its loss, and the quality of its samples if that
-    was measured."""
+    """Return a row for each model and strategy: its loss, and the quality of its samples."""
     table = make_table("", "loss", f"relative to {report['against']}", "experts", "multiply-adds")
     for row in report["rows"]:
         table.add_row(

@@ -77,9 +77,8 @@ def read_card(path: Path) -> ExpertCard:
         found = re.search(rf"^{name}: *['\"]?(.*?)['\"]? *$", text, re.MULTILINE)
         return found[1] if found else ""
 
-    return ExpertCard(
-        readme_field("base_model"), captions=[*filter(None, [readme_field("instance_prompt")])]
-    )
+    captions = [*filter(None, [readme_field("instance_prompt")])]
+    return ExpertCard(readme_field("base_model"), captions=captions)
 
 
 def write_card(folder: Path, card: ExpertCard) -> None:
@@ -99,9 +98,8 @@ def merge_cards(folders: Sequence[Path]) -> ExpertCard:
                 remedy="merge only experts of the same base model",
             )
     captions = dict.fromkeys(caption for card in cards for caption in card.captions)
-    return ExpertCard(
-        first.base, first.fingerprint, sum(card.pictures for card in cards), [*captions]
-    )
+    pictures = sum(card.pictures for card in cards)
+    return ExpertCard(first.base, first.fingerprint, pictures, [*captions])
 
 
 def check_base(name: str, card: ExpertCard, base: BasePipeline) -> None:
@@ -191,14 +189,12 @@ def load(base: BasePipeline, file: Path, name: str) -> None:
     denoiser.requires_grad_(False).eval()
     others = sorted({key.partition(".")[0] for key in tensors.keys() - own})
     if others:
-        message = (
-            f"{file}: only the denoiser's adapter is used, and not that of {', '.join(others)}"
-        )
+        names = ", ".join(others)
+        message = f"{file}: only the denoiser's adapter is used, and not that of {names}"
         warnings.warn(message, InputWarning, stacklevel=2)
 
 
 def _apply_dora_scales(base: BasePipeline, name: str, scales: dict[str, Any]) -> None:
-    """Turn the LoRA adapter `name` into a DoRA, with the magnitude vectors in `scales`."""
     for key, scale in scales.items():
         if key.startswith(f"{base.part}.") and scale.any():
             layer, factor = _split_key(base, key)

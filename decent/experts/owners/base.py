@@ -90,16 +90,13 @@ class BasePipeline:
         self._own_scheduler = self.pipeline.scheduler
         self._schedule = None  # of a model that was not trained by flow matching
         if "FlowMatch" not in type(self._own_scheduler).__name__:
-            self._schedule = import_diffusers().DDPMScheduler.from_config(
-                self._own_scheduler.config
-            )
+            self._schedule = import_diffusers().DDPMScheduler.from_config(pipeline.scheduler.config)
 
     @property
     def native_side_px(self) -> int:
         """The side length in pixels of the square pictures that the model was trained on."""
-        size = (
-            getattr(self.pipeline, "default_sample_size", None) or self.denoiser.config.sample_size
-        )
+        size = getattr(self.pipeline, "default_sample_size", None)
+        size = size or self.denoiser.config.sample_size
         return int((size if isinstance(size, int) else size[0]) * self._factor)
 
     @property
@@ -128,9 +125,8 @@ class BasePipeline:
         if vae.dtype == torch.float16 and vae.config.get("force_upcast"):  # it would overflow
             vae.float()
         latents = vae.encode(pictures.to(self.device, vae.dtype)).latent_dist.mode().float()
-        scaled: Tensor = (
-            latents - (vae.config.get("shift_factor") or 0)
-        ) * vae.config.scaling_factor
+        shift = vae.config.get("shift_factor") or 0
+        scaled: Tensor = (latents - shift) * vae.config.scaling_factor
         return scaled.cpu()
 
     def random_timesteps(self, count: int) -> Tensor:
@@ -175,9 +171,8 @@ class BasePipeline:
         [answer] = forward(
             self.denoiser, **{name: own}, timestep=timesteps, **given, return_dict=False
         )
-        return self._unpack_flux_latents(
-            answer, PictureSize(x.shape[3] * self._factor, x.shape[2] * self._factor)
-        )
+        size = PictureSize(x.shape[3] * self._factor, x.shape[2] * self._factor)
+        return self._unpack_flux_latents(answer, size)
 
     def _unpack_flux_latents(self, x: Tensor, size: PictureSize) -> Tensor:
         if not self._is_packed:
@@ -299,12 +294,9 @@ class BasePipeline:
         pipeline = self.pipeline
         pipeline.scheduler = self._own_scheduler
         if ddim:
-            pipeline.scheduler = import_diffusers().DDIMScheduler.from_config(
-                self._own_scheduler.config
-            )
-        if (
-            not self.has_text
-        ):  # its pipeline would compute the steps in the precision of the weights
+            config = self._own_scheduler.config
+            pipeline.scheduler = import_diffusers().DDIMScheduler.from_config(config)
+        if not self.has_text:  # its pipeline would compute in the precision of the weights
             pipeline = type(pipeline)(_Float32Wrapper(self.denoiser), pipeline.scheduler)
         pipeline.set_progress_bar_config(disable=True)
         with self.denoising_with(denoise, size):
@@ -318,11 +310,8 @@ class BasePipeline:
 def _warn_if_emulated(device: torch.device, precision: str) -> None:
     """Warn if `device` is known to have no instructions for `precision`."""
     message = ""
-    if (
-        device.type == "cuda"
-        and precision == "bfloat16"
-        and not torch.cuda.is_bf16_supported(False)
-    ):
+    is_cuda = device.type == "cuda"
+    if is_cuda and precision == "bfloat16" and not torch.cuda.is_bf16_supported(False):
         message = "this GPU lacks bfloat16, so it will be slow; use --precision float16"
     if device.type == "cpu" and precision in INSTRUCTIONS:
         # Older versions of torch do not tell the features.

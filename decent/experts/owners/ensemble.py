@@ -208,9 +208,8 @@ def _copy_expert(path: Path, target: Path, base: BasePipeline) -> Path:
     card = adapters.read_card(path)
     target.mkdir()
     shutil.copyfile(adapters.find_weights(path), target / WEIGHTS)
-    adapters.write_card(
-        target, ExpertCard(base.name, base.fingerprint, card.pictures, card.captions)
-    )
+    card = ExpertCard(base.name, base.fingerprint, card.pictures, card.captions)
+    adapters.write_card(target, card)
     return target
 
 
@@ -243,9 +242,8 @@ def _router_examples(
         options: Any = {"steps": lesson.drawing_steps, "ddim": not base.is_flow, "decoded": False}
         denoise = partial(mixture.denoise_with, expert)
         latents.append(base.draw(denoise, count, caption, generator=generator, **options))
-        vectors.append(
-            caption_vectors(base.conditioning_inputs(caption, size), 1).expand(count, -1)
-        )
+        inputs = base.conditioning_inputs(caption, size)
+        vectors.append(caption_vectors(inputs, 1).expand(count, -1))
     examples = RouterExamples(torch.cat(latents).half(), torch.cat(vectors))
     write_atomic(file, save({k: each.contiguous() for k, each in examples._asdict().items()}))
     return examples

@@ -7,7 +7,7 @@ import random
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
-from itertools import islice
+from itertools import batched, islice
 from pathlib import Path
 
 import torch
@@ -118,9 +118,8 @@ def _batches(
     while True:
         epoch = []
         for bucket in buckets:
-            rows = chance.sample(range(len(bucket.latents)), len(bucket.latents))
-            starts = range(0, len(rows), lesson.batch_size)
-            epoch += [(bucket, rows[start : start + lesson.batch_size]) for start in starts]
+            order = chance.sample(range(len(bucket.latents)), len(bucket.latents))
+            epoch += [(bucket, rows) for rows in batched(order, lesson.batch_size, strict=False)]
         for bucket, rows in chance.sample(epoch, len(epoch)):
             captions = [chance.choice(bucket.captions[row].splitlines() or [""]) for row in rows]
             captions = ["" if chance.random() < NO_CAPTION else each for each in captions]

@@ -50,7 +50,6 @@ def _lora_output(layer: Any, name: str, x: Tensor) -> Tensor:
 
 
 def _dora_output(layer: Any, name: str, gain: ChannelScales, x: Tensor, y: Tensor) -> Tensor:
-    """Return a DoRA layer's output for `x`, given the output `y` of its base layer."""
     factors = gain.factors.to(x.device)
     if gain.is_for_inputs:
         x = (x * factors).to(x.dtype)

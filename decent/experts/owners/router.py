@@ -99,9 +99,8 @@ def train_router(
             tell(f"training the router: step {step + 1} of {steps}")
             experts = torch.randint(len(examples), (BATCH,))
             rows = [(examples[k], int(torch.randint(len(examples[k][0]), ()))) for k in experts]
-            latents = _augment_latents(
-                torch.stack([each.latents[row] for each, row in rows]).float()
-            )
+            latents = torch.stack([each.latents[row] for each, row in rows])
+            latents = _augment_latents(latents.float())
             captions = torch.stack([each.captions[row] for each, row in rows])
             captions *= torch.rand(BATCH, 1) >= NO_CAPTION
             timesteps = 1000 * torch.rand(BATCH) if base.is_flow else base.random_timesteps(BATCH)

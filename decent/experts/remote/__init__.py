@@ -26,8 +26,7 @@ import msgspec
 
 from decent.config import Strict
 from decent.errors import ConfigError
-from decent.experts.folder import store
-from decent.experts.model.records import NetworkRecord
+from decent.experts.model.records import CONFIG, NetworkRecord, expert_name
 from decent.experts.remote import protocol
 from decent.experts.remote.caller import ExpertHost, RemoteExpert, RemoteExperts
 from decent.files import keys
@@ -85,7 +84,7 @@ def connect(
     if own is None and any(replica.key for replica in hosts.expert):
         own = new_keys()
     shapes = {record.shape for record in records.values()}
-    limit = max(map(protocol.frame_bytes, shapes), default=protocol.LARGEST)
+    limit = max(map(protocol.frame_bytes, shapes), default=protocol.MAX_MESSAGE_BYTES)
     by_address = {
         (address, key): ExpertHost(
             address, Connection(address, key, own, limit), numbers, hosts.deadline_s
@@ -114,14 +113,14 @@ def _expert_digest(
             f"{path} has no expert with number {k}", remedy="give at least one address for each"
         )
     digests = {replica.digest for replica in replicas if replica.digest}
-    name = store.expert_name(k)
+    name = expert_name(k)
     if name in records:
         digests.add(records[name].digest)
     if not digests:
         raise ConfigError(
             f"{path}: the digest of expert {k} is missing",
             remedy=f"set digest to the one that `decent experts serve` prints, or keep {name}/"
-            f"{store.CONFIG} in the ensemble's folder",
+            f"{CONFIG} in the ensemble's folder",
         )
     if len(digests) > 1:
         raise ConfigError(

@@ -7,8 +7,8 @@ expected weights.
 A request goes to the first host of its expert. It goes to the next host if the first is not
 connected, refuses, is lost, does not answer before the deadline, or sends an invalid answer; and
 after `hedge_s` the next host is asked in addition. Shape, type and finiteness of every answer are
-checked. If no host is left, `ExpertLost` is raised. A host has at most `protocol.WAITING` rows to
-answer at a time; further requests wait here.
+checked. If no host is left, `ExpertLost` is raised. A host has at most
+`protocol.MAX_WAITING_ROWS` rows to answer at a time; further requests wait here.
 """
 
 import asyncio
@@ -33,6 +33,7 @@ from decent.errors import (
 from decent.experts.model.ensemble import EulerSteps
 from decent.experts.remote import protocol
 from decent.experts.remote.protocol import (
+    MAX_ROWS,
     Answer,
     CallerHello,
     Caption,
@@ -106,7 +107,7 @@ class ExpertHost:
         The host may first ask for some of `captions`, which are given by their digests.
         """
         rows = len(like)
-        while not self.problem and self._rows and self._rows + rows > protocol.WAITING:
+        while not self.problem and self._rows and self._rows + rows > protocol.MAX_WAITING_ROWS:
             await self._wait_for_change()
         if self.problem:
             raise PeerError(f"{self.address} {self.problem}")
@@ -136,7 +137,6 @@ class ExpertHost:
         return velocity
 
     async def _wait_for_reply(self, seq: int) -> Reply:
-        """Wait for the next message about a request."""
         reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         self._requests[seq] = reply
         return await reply
@@ -294,9 +294,9 @@ class RemoteExpert:
         steps. The future raises ExpertLost when no host is left that answers. Raises ConfigError
         for more rows or captions than fit into a request.
         """
-        if not 1 <= len(x) <= protocol.ROWS:
+        if not 1 <= len(x) <= MAX_ROWS:
             raise ConfigError(
-                f"cannot send {len(x)} rows to a remote expert, which takes 1 to {protocol.ROWS}",
+                f"cannot send {len(x)} rows to a remote expert, which takes 1 to {MAX_ROWS}",
                 remedy="draw fewer samples at a time",
             )
         tensors = {"x": x, "t": t.to(x)}
@@ -310,9 +310,8 @@ class RemoteExpert:
             request = Captioned(seq, captions=tuple(captions), **options)
         if condition is not None:
             tensors["condition"] = condition
-        return self._experts.start(
-            self._ask_replicas(seq, protocol.encode(request, tensors), x, captions)
-        )
+        frames = protocol.encode(request, tensors)
+        return self._experts.start(self._ask_replicas(seq, frames, x, captions))
 
     async def _ask_replicas(
         self, seq: int, frames: list[bytes], like: Tensor, captions: Mapping[str, Tensor]
@@ -360,9 +359,9 @@ def deduplicate_captions(condition: Tensor) -> tuple[dict[str, Tensor], Tensor]:
         digest = protocol.caption_digest(condition[row])
         captions.setdefault(digest, condition[row])
         numbers[row] = places.setdefault(digest, len(places))
-    if len(captions) > protocol.CAPTIONS:
+    if len(captions) > protocol.MAX_CAPTIONS:
         raise ConfigError(
-            f"{len(captions)} texts exceed a remote expert's limit of {protocol.CAPTIONS}",
+            f"{len(captions)} texts exceed a remote expert's limit of {protocol.MAX_CAPTIONS}",
             remedy="draw fewer samples at a time",
         )
     return captions, numbers

@@ -33,21 +33,14 @@ from decent.worker.wire.messages import Count
 
 RUN = "experts"
 """stands for the name of a run in the header"""
-EXPERTS = 64
-"""largest number of experts at one address"""
-ROWS = 16_384
-"""largest number of rows in a request"""
-WAITING = 2 * ROWS
-"""largest number of a caller's rows that wait at one address: one request is answered while another
-waits"""
-STEPS = 1_000
-"""largest number of steps in a request"""
-CAPTIONS = 256
-"""largest number of different captions in a request"""
-LARGEST = 2**30
-"""largest size of a message in bytes"""
+MAX_EXPERTS = 64  # at one address
+MAX_ROWS = 16_384  # in a request
+MAX_STEPS = 1_000  # in a request
+MAX_CAPTIONS = 256  # different ones in a request
+MAX_WAITING_ROWS = 2 * MAX_ROWS  # of a caller at one address: a request is answered, another waits
+MAX_MESSAGE_BYTES = 2**30
 
-Number = Annotated[int, msgspec.Meta(ge=0, lt=EXPERTS * 1024)]
+Number = Annotated[int, msgspec.Meta(ge=0, lt=MAX_EXPERTS * 1024)]
 Name = Annotated[str, msgspec.Meta(max_length=200)]
 Tensors = Mapping[str, Tensor]
 
@@ -67,7 +60,7 @@ class CallerHello(ExpertMessage, tag="hello", frozen=True):
 class Welcome(ExpertMessage, frozen=True, kw_only=True):
     """The served experts, with the digests of their weights."""
 
-    experts: Annotated[tuple[tuple[Number, Name], ...], msgspec.Meta(max_length=EXPERTS)]
+    experts: Annotated[tuple[tuple[Number, Name], ...], msgspec.Meta(max_length=MAX_EXPERTS)]
 
 
 class Velocity(ExpertMessage, frozen=True, kw_only=True):
@@ -78,12 +71,12 @@ class Velocity(ExpertMessage, frozen=True, kw_only=True):
 
     expert: Number
     digest: Name
-    steps: Annotated[int, msgspec.Meta(ge=1, le=STEPS)] = 1
+    steps: Annotated[int, msgspec.Meta(ge=1, le=MAX_STEPS)] = 1
     h: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
     guidance: float = 1.0
 
 
-Digests = Annotated[tuple[Name, ...], msgspec.Meta(max_length=CAPTIONS)]
+Digests = Annotated[tuple[Name, ...], msgspec.Meta(max_length=MAX_CAPTIONS)]
 
 
 class Captioned(Velocity, frozen=True, kw_only=True):
@@ -118,14 +111,13 @@ _message = msgspec.msgpack.Decoder(
 
 
 def frame_bytes(shape: Sequence[int], caption: Sequence[int] = (0,)) -> int:
-    """Return the size of the largest frame for samples of `shape`, and captions of the shape
-    `caption`.
+    """Return the size of the largest frame for samples of `shape`, and captions of `caption`.
 
     It has as many rows as allowed, with a condition that is no larger than the samples, or one
     caption.
     """
-    largest = max(ROWS * 8 * (2 * math.prod(shape) + 1), 8 * math.prod(caption))
-    return min(LARGEST, frames.HEADER_BYTES + largest)
+    largest = max(MAX_ROWS * 8 * (2 * math.prod(shape) + 1), 8 * math.prod(caption))
+    return min(MAX_MESSAGE_BYTES, frames.HEADER_BYTES + largest)
 
 
 def caption_digest(caption: Tensor) -> str:
@@ -137,10 +129,8 @@ def encode(message: ExpertMessage, tensors: Tensors | None = None) -> list[bytes
     """Return the frames of a message. Tensors are copied."""
     kept = {name: each.detach().cpu().contiguous() for name, each in (tensors or {}).items()}
     payload = save(kept) if kept else b""
-    return [
-        frames.encode_header(msgspec.msgpack.encode(message), RUN, checksum(payload), None),
-        payload,
-    ]
+    header = frames.encode_header(msgspec.msgpack.encode(message), RUN, checksum(payload), None)
+    return [header, payload]
 
 
 def decode(received: Sequence[Any]) -> tuple[ExpertMessage, dict[str, Tensor]]:

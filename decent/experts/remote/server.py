@@ -1,7 +1,7 @@
 """Serves experts to callers on other machines: what `decent experts serve` runs on an expert host.
 
-One loop receives the requests that have arrived, checks them, and does a slice of work for the next
-client in turn. A slice is one forward pass, of as many rows as the expert computes in `SLICE_S`.
+One loop receives the requests that have arrived, checks them, and does a turn's work for the next
+client in turn. That work is one forward pass, of as many rows as the expert computes in `TURN_S`.
 Invalid requests are refused with a reason, and no message from the network ends the loop.
 
 No client can delay the others, however much it asks or however slowly it reads. Each client has a
@@ -33,6 +33,7 @@ from decent.experts.folder import manifest, store
 from decent.experts.model.captions import caption_shape
 from decent.experts.model.ensemble import EulerSteps
 from decent.experts.model.flow import AsVelocity, Model
+from decent.experts.model.records import expert_name
 from decent.experts.remote import protocol
 from decent.experts.remote.protocol import (
     Answer,
@@ -50,20 +51,19 @@ from decent.transport.configured import is_local
 from decent.transport.curve import CurveEncryption, new_keys, read_key_pair
 from decent.transport.zeromq import ZeroMQ
 
-SLICE_S = 0.01
+TURN_S = 0.01
 """intended duration of a forward pass, and so the time that other clients wait for their turn"""
 FIRST_ROWS = 16
 """rows of an expert's first forward pass, before its speed is known"""
 AT_ONCE = 64
-"""largest number of requests that are received between two slices"""
+"""largest number of requests that are received between two turns"""
 NOTE_EVERY_S = 60.0
 PATIENCE_S = 60.0
 """time after which the queue of a client that does not read is deleted"""
 FEW = 4
 """messages that the transport buffers for each client: each may be large"""
 UNREAD = 256
-"""largest number of unsent messages for a client; all except the first are refusals, which are
-small"""
+"""the most unsent messages for a client; all except the first are refusals, which are small"""
 CAPTION_BYTES = 2**30
 """size of all captions that are kept; those that were not used for the longest time are dropped"""
 FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
@@ -104,7 +104,7 @@ class ClientQueue:
     """One client's pending requests and unsent replies."""
 
     work: deque[tuple[int, Iterator[None]]] = field(default_factory=deque)
-    """for each request its rows, and an iterator that does one slice of work at a time"""
+    """for each request its rows, and an iterator that does one turn's work at a time"""
     unsent: deque[Frames] = field(default_factory=deque)
     stuck_since_s: float = 0.0
     """since when the client has accepted no message; 0 if it accepts them"""
@@ -162,8 +162,8 @@ class Server:
         self.queues: dict[bytes, ClientQueue] = {}
         """the queues of clients that wait for something, the next in turn first"""
         self._captions = CaptionStore()
-        self._slice_rows = dict.fromkeys(self.experts, FIRST_ROWS)
-        """rows that each expert computes in a slice"""
+        self._turn_rows = dict.fromkeys(self.experts, FIRST_ROWS)
+        """rows that each expert computes in a turn"""
 
     def run(self, note: Callable[[str], None]) -> None:
         """Answer requests until interrupted. `note` gets the counts now and then."""
@@ -177,27 +177,27 @@ class Server:
                 note(noted)
 
     def serve_once(self, wait_s: float) -> None:
-        """Serve one client for a time slice, then read requests; if idle, wait up to `wait_s`."""
+        """Serve one client for one turn, then read requests; if idle, wait up to `wait_s`."""
         if not self._serve_next_client():
-            self._transport.poller.poll(int(1000 * (SLICE_S if self.queues else wait_s)))
+            self._transport.poller.poll(int(1000 * (TURN_S if self.queues else wait_s)))
         for refusal in self._transport.refusals():
             self._count_refusal(refusal.why)
-        until_s = self._clock() + SLICE_S
+        until_s = self._clock() + TURN_S
         for arrival in self._transport.receive(AT_ONCE):
             self._receive(arrival.route, arrival.frames)
             if self._clock() >= until_s:
                 break
 
     def _serve_next_client(self) -> bool:
-        """Do a slice of work for the next client that has any. Return whether there was one."""
+        """Do a turn's work for the next client that has any. Return whether there was one."""
         for client in list(self.queues):
             queue = self.queues.pop(client)
             self.queues[client] = queue  # now the last in turn
             self._flush(client, queue)
             can_work = bool(queue.work and not queue.unsent)
             if can_work:
-                _, slices = queue.work[0]
-                if next(slices, queue) is queue:  # the request is finished
+                _, turns = queue.work[0]
+                if next(turns, queue) is queue:  # the request is finished
                     queue.work.popleft()
             is_stuck = queue.unsent and self._clock() - queue.stuck_since_s > PATIENCE_S
             if is_stuck or not (queue.work or queue.unsent):
@@ -231,8 +231,10 @@ class Server:
                 raise PeerError(f"a server does not accept the message {type(message).__name__}")
             x, t, condition = check_request(message, tensors, self.experts)
             queue = self.queues.setdefault(client, ClientQueue())
-            if queue.rows and queue.rows + len(x) > protocol.WAITING:
-                raise PeerError(f"queue full: more than {protocol.WAITING} of your rows would wait")
+            if queue.rows and queue.rows + len(x) > protocol.MAX_WAITING_ROWS:
+                raise PeerError(
+                    f"queue full: more than {protocol.MAX_WAITING_ROWS} of your rows would wait"
+                )
             queue.work.append((len(x), self._answer_request(client, message, x, t, condition)))
         except PeerError as error:
             self._refuse_request(client, message, str(error))
@@ -240,7 +242,7 @@ class Server:
     def _answer_request(
         self, client: bytes, request: Velocity, x: Tensor, t: Tensor, condition: Tensor | None
     ) -> Iterator[None]:
-        """Work on a request slice by slice, and send the answer at the end."""
+        """Work on a request turn by turn, and send the answer at the end."""
         steps = EulerSteps(request.steps, request.h, request.guidance)
         ask = partial(self._run_expert, request.expert)
         parts = list[Tensor]()
@@ -253,7 +255,7 @@ class Server:
                 shape = self.experts[request.expert].caption
                 captions = self._captions.stack_embeddings(request.captions, shape)
             while done < len(x):
-                rows = slice(done, done + self._slice_rows[request.expert])
+                rows = slice(done, done + self._turn_rows[request.expert])
                 own = None if condition is None else condition[rows]
                 if own is not None and isinstance(request, Captioned):
                     own = captions[own]  # −1 is the last one
@@ -262,12 +264,9 @@ class Server:
                         yield
                 parts.append(mean)
                 done += len(mean)
-        except (
-            Exception
-        ) as error:  # the model may be a user's code, and the inputs are a stranger's
-            self._refuse_request(
-                client, request, f"expert {request.expert} failed: {describe_exception(error)}"
-            )
+        except Exception as error:  # the model may be a user's code, the inputs a stranger's
+            reason = f"expert {request.expert} failed: {describe_exception(error)}"
+            self._refuse_request(client, request, reason)
             return
         self.counts.requests += 1
         self.counts.rows += len(x)
@@ -277,7 +276,7 @@ class Server:
     def _run_expert(self, k: int, x: Tensor, t: Tensor, condition: Tensor | None) -> Tensor:
         """Return expert k's velocity, with the type and device of x.
 
-        The time that it takes adjusts the number of rows in a slice.
+        The time that it takes adjusts the number of rows in a turn.
         """
         model = self.experts[k].model
         like = next(model.parameters(), x) if isinstance(model, nn.Module) else x
@@ -285,11 +284,11 @@ class Server:
         own = None if condition is None else condition.to(like.device)
         answer: Tensor = model(x.to(like), t.to(like), own).to(x)
         duration_s = self._clock() - begin_s
-        rows = self._slice_rows[k]
-        if duration_s > 2 * SLICE_S:
-            self._slice_rows[k] = max(1, rows // 2)
-        elif duration_s < SLICE_S / 2 and len(x) >= rows:
-            self._slice_rows[k] = min(2 * rows, protocol.ROWS)
+        rows = self._turn_rows[k]
+        if duration_s > 2 * TURN_S:
+            self._turn_rows[k] = max(1, rows // 2)
+        elif duration_s < TURN_S / 2 and len(x) >= rows:
+            self._turn_rows[k] = min(2 * rows, protocol.MAX_ROWS)
         self.counts.forwards += 1
         return answer
 
@@ -334,8 +333,10 @@ def check_request(
     condition = tensors.get("condition")
     rows = x.shape[:1]
     shape = tuple(x.shape)
-    if shape[1:] != expert.shape or not rows or not 1 <= rows[0] <= protocol.ROWS:
-        raise PeerError(f"x has the shape {shape}, not 1 to {protocol.ROWS} rows of {expert.shape}")
+    if shape[1:] != expert.shape or not rows or not 1 <= rows[0] <= protocol.MAX_ROWS:
+        raise PeerError(
+            f"x has the shape {shape}, not 1 to {protocol.MAX_ROWS} rows of {expert.shape}"
+        )
     if x.dtype not in FLOATS:
         raise PeerError(f"x is of type {x.dtype}, not floats")
     if not x.isfinite().all():
@@ -366,8 +367,7 @@ def check_request(
 
 
 def check_caption(tensors: Mapping[str, Tensor], shapes: Collection[tuple[int, ...]]) -> Tensor:
-    """Return the caption in a message. Raises PeerError unless it is finite and has one of
-    `shapes`."""
+    """Return the caption in a message. Raises PeerError unless finite and of a known shape."""
     caption = tensors.get("caption")
     if caption is None or caption.dtype not in FLOATS or len(tensors) != 1:
         raise PeerError(f"the message has tensors {sorted(tensors)} instead of one caption")
@@ -416,16 +416,16 @@ def load_experts(
 
     Raises ModelError if one is missing or damaged, or if their samples have different shapes.
     """
-    if len(set(numbers)) > protocol.EXPERTS:
+    if len(set(numbers)) > protocol.MAX_EXPERTS:
         raise ConfigError(
             f"{len(set(numbers))} experts are too many for one address",
-            remedy=f"serve at most {protocol.EXPERTS}",
+            remedy=f"serve at most {protocol.MAX_EXPERTS}",
         )
     torch.set_num_threads(threads)
     served = {}
     divided = manifest.read(folder) if (folder / manifest.ARRAYS).is_file() else None
     for number in numbers:
-        module, record = store.load(folder / store.expert_name(number), device)
+        module, record = store.load(folder / expert_name(number), device)
         labels = divided.own_labels(number) if divided else []
         model = AsVelocity(store.with_labels(module, labels), record.prediction).eval()
         classes = len(labels) or record.classes

@@ -25,7 +25,7 @@ from decent.experts.folder.partition import ADDED, Partition, open_partition
 from decent.experts.model import flow
 from decent.experts.model.ensemble import Ensemble, find_ensemble
 from decent.experts.model.flow import LINEAR, Model, add_noise, device_of, inputs_on_device
-from decent.experts.model.records import BASELINES
+from decent.experts.model.records import BASELINES, ROUTER, STUDENT, expert_name
 from decent.experts.model.sampling import bits_per_dimension, log_likelihood
 from decent.experts.model.strategy import Trajectories, strategy
 from decent.experts.output.picture_grid import are_images
@@ -48,8 +48,7 @@ DRAWN = 500
 MOST_S = 300.0
 """… if that takes less than this time"""
 TOLERANCE = 0.05
-"""total variation between π and the mean softmax at t = 1 from which on a router is considered
-unreliable"""
+"""A router is unreliable from this total variation between π and its mean softmax at t = 1."""
 
 
 class Estimate(NamedTuple):
@@ -154,11 +153,11 @@ def evaluate(
         x, condition, _ = divided.samples(divided.manifest.training()[:count])
     paired = PairedLoss(x, condition, divided.settings.seed)
     records = pipeline.records
-    singles = [name for name in (*BASELINES, store.STUDENT) if name in records and not members]
+    singles = [name for name in (*BASELINES, STUDENT) if name in records and not members]
     models: dict[str, Model] = {name: store.load(folder / name, device)[0] for name in singles}
     models |= {name: pipeline.ensemble(name) for name in strategies}
-    each = records[store.expert_name(0)].multiply_adds or 0
-    routing = (pipeline.router and records[store.ROUTER].multiply_adds) or 0
+    each = records[expert_name(0)].multiply_adds or 0
+    routing = (pipeline.router and records[ROUTER].multiply_adds) or 0
     losses: dict[str, Tensor | None] = {}
     active: dict[str, float] = {}
     for name, model in models.items():
@@ -188,16 +187,14 @@ def evaluate(
         loss = losses[name]
         difference = None if first is None or name == first else _difference(loss, losses[first])
         mean = {"mean": None, "error": None} if loss is None else estimate_mean(loss)._asdict()
-        likely = _bits_per_dimension(
-            model, x[:bits], None if condition is None else condition[:bits]
-        )
+        given = None if condition is None else condition[:bits]
+        likely = _bits_per_dimension(model, x[:bits], given)
         distance = None
         if quality is not None:
             tell(f"drawing {quality.count:,} samples: {name}")
             distance = quality(model)
-        cost = (
-            records[name].multiply_adds if name in singles else round(active[name] * each + routing)
-        )
+        ensemble_cost = round(active[name] * each + routing)
+        cost = records[name].multiply_adds if name in singles else ensemble_cost
         row = {"name": name, **mean, "difference": difference, "frechet": distance}
         rows.append(row | {"active": active[name], "multiply_adds": cost, "bits": likely})
     costs = training_costs(divided, {name: records[name] for name in singles})
@@ -361,7 +358,7 @@ def router_report(folder: Path, device: str = "cpu") -> dict[str, Any]:
     The result is stored in the router's folder as calibration.json.
     """
     divided = open_partition(folder)
-    router, _ = store.load(folder / store.ROUTER, device)
+    router, _ = store.load(folder / ROUTER, device)
     pi = divided.manifest.pi
     training = divided.manifest.training()
     error = prior_error(router, pi, divided.shape, divided.lazy_labels(training))
@@ -377,7 +374,7 @@ def router_report(folder: Path, device: str = "cpu") -> dict[str, Any]:
         "held_out": known,
         "rows": calibration(router, x, clusters, condition),
     }
-    write_stored(folder / store.ROUTER / "calibration.json", report)
+    write_stored(folder / ROUTER / "calibration.json", report)
     return report
 
 
@@ -396,7 +393,8 @@ def prior_error(
     if labels is not None:
         labels = labels[torch.from_numpy(rng.integers(len(labels), size=count))]
     logits = _router_logits(router, noise, torch.ones(count), labels)
-    return _total_variation(logits.softmax(1).mean(0), pi)
+    shares = logits.softmax(1).mean(0)
+    return 0.5 * (shares - torch.tensor(pi, dtype=torch.float64)).abs().sum().item()
 
 
 def _router_logits(router: Model, x: Tensor, t: Tensor, labels: Tensor | None) -> Tensor:
@@ -437,11 +435,3 @@ def calibration(
 def entropy_in_nats(pi: Sequence[float]) -> float:
     """Return the entropy of the cluster prior `pi`: the loss of a router that ignores its input."""
     return -sum(share * math.log(share) for share in pi if share > 0)
-
-
-# shares of clusters
-
-
-def _total_variation(shares: Tensor, pi: Sequence[float]) -> float:
-    """Return the total variation between two distributions over the clusters."""
-    return 0.5 * (shares - torch.tensor(pi, dtype=torch.float64)).abs().sum().item()

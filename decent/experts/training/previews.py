@@ -23,7 +23,14 @@ from decent.experts.folder.partition import Partition, open_partition
 from decent.experts.folder.preview_page import IMAGES
 from decent.experts.folder.store import as_velocity
 from decent.experts.model.flow import device_of
-from decent.experts.model.records import Prediction
+from decent.experts.model.records import (
+    LATENT,
+    ROUTER,
+    WEIGHTS,
+    Prediction,
+    expert_name,
+    is_trained,
+)
 from decent.experts.model.sampling import sample
 from decent.experts.model.settings import SamplingTable, Settings
 from decent.experts.output import picture_grid
@@ -93,7 +100,7 @@ class Previews:
         """Return a grid of images, or None if drawing would take more than `free_s`."""
         if self._latent is None:
             encoder = self._divided.manifest.encoder
-            latent = store.load_latent(self._divided.folder / store.LATENT, encoder)
+            latent = store.load_latent(self._divided.folder / LATENT, encoder)
             self._latent = latent.to(device_of(model))
         if self._costs is None:
             self._costs = _time_model_call(model, self._latent, self._condition)
@@ -134,23 +141,21 @@ def draw_ensemble(folder: Path, device: str) -> None:
     too little memory. Like other previews, it may take a small part of the time that training took.
     """
     divided = open_partition(folder)
-    names = [*map(store.expert_name, range(divided.manifest.experts)), store.ROUTER]
-    if divided.manifest.members or not all(store.is_trained(folder, name) for name in names):
+    names = [*map(expert_name, range(divided.manifest.experts)), ROUTER]
+    if divided.manifest.members or not all(is_trained(folder, name) for name in names):
         return
-    size_mb = sum((folder / name / store.WEIGHTS).stat().st_size for name in names) / 1e6
+    size_mb = sum((folder / name / WEIGHTS).stat().st_size for name in names) / 1e6
     if 0 < resources.free_mb() < ENOUGH_MEMORY * size_mb:  # 0: unknown
         return
     pipeline = store.open_pipeline(folder, device)
-    condition = _preview_conditions(
-        divided.lazy_labels(divided.manifest.training()), divided.settings.seed
-    )
+    labels = divided.lazy_labels(divided.manifest.training())
+    condition = _preview_conditions(labels, divided.settings.seed)
     ensemble = pipeline.ensemble()
     sampling = divided.settings.sampling
     trained_s = sum(record.seconds or 0 for record in pipeline.records.values())
     costs = _time_model_call(ensemble, pipeline.latent, condition)
-    images, steps = _affordable_images_and_steps(
-        costs, sampling.steps, max(SHARE * trained_s, LAST_S)
-    )
+    free_s = max(SHARE * trained_s, LAST_S)
+    images, steps = _affordable_images_and_steps(costs, sampling.steps, free_s)
     png = _draw_grid(ensemble, pipeline.latent, condition, images or FEWEST, steps, sampling)
     preview_page.update_page(folder, png)
 

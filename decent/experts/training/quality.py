@@ -68,7 +68,8 @@ class SampleQuality:
             low, high = real.aminmax()  # saved images are clipped too
             self._model: latent.Features = lambda x: hidden(x.clamp(low, high)).detach().numpy()
         else:
-            self.features = features or _default_features(self.count, math.prod(data.shape))
+            size = min(COMPONENTS, self.count // SAMPLES_PER_COMPONENT, math.prod(data.shape))
+            self.features = features or f"pca:{max(size, 1)}"
             self._model = latent.make_feature_model(
                 self.features,
                 divided.latent,
@@ -109,11 +110,6 @@ def draw_decoded(
         shift=table.shift,
     )
     return decoder.decode(drawn.x).cpu()
-
-
-def _default_features(count: int, dimensions: int) -> str:
-    """Return "pca:N", with as many components as `count` samples of this size can support."""
-    return f"pca:{max(min(COMPONENTS, count // SAMPLES_PER_COMPONENT, dimensions), 1)}"
 
 
 def frechet_distance(a: Tensor, b: Tensor) -> float:

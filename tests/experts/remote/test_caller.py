@@ -15,6 +15,7 @@ from torch import Tensor
 
 from decent.experts.folder import partition, store
 from decent.experts.model import networks, settings
+from decent.experts.model.records import read_record
 from decent.experts.remote import server as serving
 from experts.remote.serving import hosts, running_server
 
@@ -76,7 +77,7 @@ def file(folder: Path, addresses: list[str], digests: list[str]) -> Path:
 
 
 def digests(whole: Path) -> list[str]:
-    return [store.record(whole / store.expert_name(k)).digest for k in range(K)]
+    return [read_record(whole / store.expert_name(k)).digest for k in range(K)]
 
 
 def drawn(folder: Path, *arguments: str | int | Path) -> Tensor:

@@ -100,7 +100,7 @@ def test_invalid_captions_are_refused(tmp_path: Path) -> None:
             ]:
                 with pytest.raises(ExpertLost, match=why):
                     remote(x, t, condition)
-            many = torch.randn(protocol.CAPTIONS + 1, *CAPTION)
+            many = torch.randn(protocol.MAX_CAPTIONS + 1, *CAPTION)
             with pytest.raises(ConfigError):
                 remote(torch.zeros(len(many), *SHAPE), torch.zeros(len(many)), many)
             condition = torch.ones(2, *CAPTION)

@@ -69,7 +69,7 @@ def test_remote_steps_equal_local_ones(file: Path) -> None:
 
 
 def test_requests_beyond_the_limit_of_a_host_wait_at_the_caller(file: Path) -> None:
-    x, t = torch.ones(protocol.ROWS, *SHAPE), torch.ones(protocol.ROWS)
+    x, t = torch.ones(protocol.MAX_ROWS, *SHAPE), torch.ones(protocol.MAX_ROWS)
     with running_server(served(0)) as server, connect(hosts(file, at(server)), 1) as experts:
         for future in [experts[0].submit(x, t) for _ in range(12)]:
             assert torch.equal(future.result(PATIENCE_S), expert(0)(x, t))
@@ -111,7 +111,7 @@ def test_a_refused_request_does_not_affect_the_next(file: Path) -> None:
 
 def test_invalid_inputs_are_errors_of_the_caller(file: Path) -> None:
     with running_server(served(0)) as server, connect(hosts(file, at(server)), 1) as experts:
-        x = torch.zeros(protocol.ROWS + 1, *SHAPE)
+        x = torch.zeros(protocol.MAX_ROWS + 1, *SHAPE)
         with pytest.raises(ConfigError, match="rows to a remote expert"):
             experts[0].submit(x, x[:, 0])
 

@@ -16,6 +16,7 @@ from decent.experts.folder.store import NetworkRecord
 from decent.experts.model import networks
 from decent.experts.model.ensemble import Ensemble
 from decent.experts.model.flow import AsVelocity, Model
+from decent.experts.model.records import read_record
 from decent.experts.model.sampling import sample
 from decent.experts.remote import connect
 from decent.experts.remote.caller import RemoteExperts
@@ -64,7 +65,7 @@ class Islands:
         key = keys.write_keys(new_keys(), str(folder / "island"))[0]
         self.processes = [Process(folder, "--expert", str(k), "--key", key) for k in range(K)]
         records = {
-            store.expert_name(k): store.record(folder / store.expert_name(k)) for k in range(K)
+            store.expert_name(k): read_record(folder / store.expert_name(k)) for k in range(K)
         }
         self.digests = [records[store.expert_name(k)].digest for k in range(K)]
         tables = [

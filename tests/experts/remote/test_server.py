@@ -8,7 +8,7 @@ from torch import Tensor
 
 from decent.experts.remote import protocol, server
 from decent.experts.remote.protocol import Answer, ExpertMessage, Rejection, Velocity
-from decent.experts.remote.server import SLICE_S, Server
+from decent.experts.remote.server import TURN_S, Server
 from decent.transport.zeromq import ReceivedMessage
 from experts.remote.serving import SHAPE, expert, served
 
@@ -68,21 +68,21 @@ class Wire:
 
 def test_long_and_frequent_requests_do_not_delay_others() -> None:
     wire = Wire()
-    wire.ask(b"long", 1, protocol.ROWS, steps=999)  # 327 s by itself
+    wire.ask(b"long", 1, protocol.MAX_ROWS, steps=999)  # 327 s by itself
     for seq in (1, 2):
-        wire.ask(b"greedy", seq, protocol.ROWS)
+        wire.ask(b"greedy", seq, protocol.MAX_ROWS)
     for seq in range(1, 60):
         asked_s = wire.now_s
         wire.ask(b"polite", seq, 8)
-        assert wire.until(b"polite", seq) - asked_s < 5 * SLICE_S
-    assert wire.until(b"greedy", 2) < 4 * protocol.ROWS * ROW_S  # and they come to an end
+        assert wire.until(b"polite", seq) - asked_s < 5 * TURN_S
+    assert wire.until(b"greedy", 2) < 4 * protocol.MAX_ROWS * ROW_S  # and they come to an end
     assert b"long" not in wire.said
 
 
 def test_requests_beyond_the_limit_of_the_queue_are_refused() -> None:
     wire = Wire()
     for seq in range(1, 6):
-        wire.ask(b"greedy", seq, protocol.ROWS)
+        wire.ask(b"greedy", seq, protocol.MAX_ROWS)
     wire.until(b"greedy", 2)
     refused = [each for _, each in wire.said[b"greedy"] if isinstance(each, Rejection)]
     assert [each.seq for each in refused] == [3, 4, 5]
@@ -93,7 +93,7 @@ def test_a_caller_that_does_not_read_is_disconnected() -> None:
     wire = Wire()
     wire.deaf.add(b"deaf")
     for seq in range(1, 300):
-        wire.ask(b"deaf", seq, 8 if seq == 1 else protocol.ROWS)
+        wire.ask(b"deaf", seq, 8 if seq == 1 else protocol.MAX_ROWS)
         for _ in range(2):
             wire.server.serve_once(1.0)
     assert wire.server.counts.requests == 1
