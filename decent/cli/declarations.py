@@ -50,7 +50,6 @@ def all_settings(root: str = "Config") -> dict[str, DeclaredSetting]:
 
 
 def _declared_settings(classes: dict[str, ast.ClassDef], name: str) -> dict[str, DeclaredSetting]:
-    """Return the settings that the configuration class `name` and its nested sections declare."""
     found: dict[str, DeclaredSetting] = {}
     for base in classes[name].bases:
         if isinstance(base, ast.Name) and base.id in classes:
@@ -65,7 +64,9 @@ def _declared_settings(classes: dict[str, ast.ClassDef], name: str) -> dict[str,
             inner = _declared_settings(classes, tables.pop())
             found |= {f"{key}.{inner_key}": setting for inner_key, setting in inner.items()}
             continue
-        description = _field_docstring(below)
+        description = ""
+        if isinstance(below, ast.Expr) and isinstance(below.value, ast.Constant):
+            description = " ".join(str(below.value.value).split())
         if not description and key in found:  # a class that only changes the default
             description = found[key].description
         default = None
@@ -76,10 +77,3 @@ def _declared_settings(classes: dict[str, ast.ClassDef], name: str) -> dict[str,
     if "name" in found:
         found.pop("options", None)  # options are written next to the name, as keys of their own
     return found
-
-
-def _field_docstring(statement: ast.stmt) -> str:
-    """Return a field's docstring `statement` as one line; "" if it is not a literal."""
-    if isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant):
-        return " ".join(str(statement.value.value).split())
-    return ""

@@ -74,7 +74,8 @@ class CommandGroup(click.Group):
                 raise
             _exit_with_error(ctx, f"not enough memory ({describe_exception(error)})", 1)
         except KeyboardInterrupt:
-            _exit_interrupted(ctx)
+            click.echo("decent: interrupted", err=True)
+            ctx.exit(INTERRUPTED)
 
 
 class MainGroup(CommandGroup):
@@ -104,11 +105,6 @@ def _show_warning(
         click.echo(f"decent: warning: {message}", err=True)
     else:
         otherwise(message, kind, *more)
-
-
-def _exit_interrupted(ctx: click.Context) -> NoReturn:
-    click.echo("decent: interrupted", err=True)
-    ctx.exit(INTERRUPTED)
 
 
 def _exit_with_error(ctx: click.Context, message: str, code: int) -> NoReturn:

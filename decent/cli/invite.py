@@ -18,6 +18,7 @@ import click
 from decent.cli import options
 from decent.cli.options import RunOptions, Target
 from decent.errors import ConfigError, ModelError
+from decent.files.run_folder import RunFolder
 from decent.files.text_files import make_printable
 from decent.files.writing import is_locked
 
@@ -60,7 +61,7 @@ def invite(folder: Path | None, accept: str | None, remove: str | None) -> None:
       decent invite
       decent invite --remove laptop
     """
-    from decent.files.run_folder import RunFolder
+
     from decent.launcher.friends import nearby, removal
 
     folder = _active_folder(folder)
@@ -82,7 +83,6 @@ def invite(folder: Path | None, accept: str | None, remove: str | None) -> None:
 
 def _active_folder(given: Path | None) -> Path:
     """Return the folder of the running job that has an invitation. Raises ConfigError."""
-    from decent.files.run_folder import RunFolder
 
     found = [path.parent for pattern in RUN_FOLDERS for path in Path().glob(pattern)]
     folders = [given] if given else found
@@ -164,9 +164,8 @@ def launch_with_invitation(
     if changed:
         text = f"Changed since it stopped: {_list_names(changed)}. It continues if the model fits."
         click.echo(f"{text}\n", err=True)
-    code = _choose_invitation_code(
-        invite.rendezvous, folders.read_invitation_code(plan.out) if plan.out else None
-    )
+    before = folders.read_invitation_code(plan.out) if plan.out else None
+    code = _choose_invitation_code(invite.rendezvous, before)
     try:
         return _run_as_inviter(invite, plan, own, code, offering, command)
     except ModelError as error:
@@ -179,9 +178,8 @@ def launch_with_invitation(
             err=True,
         )
     offering = OfferedRunBuilder(new.config, data, terms, sent)
-    return _run_as_inviter(
-        invite, new, own, successors.code_for_next_run(code), offering, command, plan.out
-    )
+    code = successors.code_for_next_run(code)
+    return _run_as_inviter(invite, new, own, code, offering, command, plan.out)
 
 
 def _run_as_inviter(
@@ -249,10 +247,8 @@ def _resume_if_unfinished(plan: CheckedRun) -> CheckedRun:
             remedy="`decent invite` prints its invitation. For a second run, give a new -o DIR",
         )
     if plan.out is None:
-        click.echo(
-            f"This continues the run in {out}. For a new run, give a new folder with -o.\n",
-            err=True,
-        )
+        text = f"This continues the run in {out}. For a new run, give a new folder with -o."
+        click.echo(f"{text}\n", err=True)
     config = plan.config if plan.out else with_stored_defaults(out, plan.config)
     return replace(plan, config=config, topology=config.make_topology(), out=out, resumes=True)
 
@@ -274,22 +270,16 @@ def _choose_invitation_code(
     token = os.environ.get("DECENT_TOKEN") or (before.token if before else "")
     remedy = "set DECENT_TOKEN to the same text as on the relay's machine"
     if not token:
-        raise ConfigError(
-            f"the relay at {rendezvous} can be used only with its token", remedy=remedy
-        )
+        message = f"the relay at {rendezvous} can be used only with its token"
+        raise ConfigError(message, remedy=remedy)
     if has_other_token(address.host, address.port, token):
         message = f"the relay at {rendezvous} has another token than this machine"
         raise ConfigError(message, remedy=remedy)
     name = secrets.token_hex(4)  # a relay may still have an earlier run with the user's name
     if "/" in rendezvous:
         name = f"{address.name}.{name}"
-    return InvitationCode(
-        (f"{address.host}:{address.port}",), before.name if before else name, token
-    )
-
-
-def _print_notice(text: str) -> None:
-    print(_wrap(f"decent: {text}"), file=sys.stderr, flush=True)
+    addresses = (f"{address.host}:{address.port}",)
+    return InvitationCode(addresses, before.name if before else name, token)
 
 
 def _wrap(text: str) -> str:
@@ -303,10 +293,7 @@ def _list_names(names: Sequence[str]) -> str:
     if len(names) > MOST_NAMES:
         counts = Counter(name.partition("/")[0] for name in names)
         single = [name for name in names if counts[name.partition("/")[0]] == 1]
-        names = [
-            *single,
-            *(f"{name}/ ({count} files)" for name, count in counts.items() if count > 1),
-        ]
+        names = single + [f"{name}/ ({n} files)" for name, n in counts.items() if n > 1]
     return make_printable(", ".join(names))
 
 
@@ -327,9 +314,8 @@ def _print_files(offer: OfferedRun, data: OutgoingFiles, arguments: Sequence[str
     for each in offer.data:
         lines.append(f"Others receive these data: {each}.")
     if data.left_out:
-        lines.append(
-            f"These are left out, as hidden files, links or code: {_list_names(data.left_out)}."
-        )
+        names = _list_names(data.left_out)
+        lines.append(f"These are left out, as hidden files, links or code: {names}.")
     needs = offer.requirements
     paths = [*(each.path for each in needs.data), *filter(os.path.exists, needs.settings.values())]
     unsent = [path for path in dict.fromkeys(paths) if data.path_at_receiver(path) is None]
@@ -343,14 +329,12 @@ def _print_files(offer: OfferedRun, data: OutgoingFiles, arguments: Sequence[str
         lines.append("Others do not receive the script's arguments, without --send-arguments.")
     for path in paths:
         if path not in unsent:
-            lines.append(
-                f"Others find {path} at {data.path_at_receiver(path)}. Pass it as an argument."
-            )
+            there = data.path_at_receiver(path)
+            lines.append(f"Others find {path} at {there}. Pass it as an argument.")
     own = [each.module for each in needs.libraries if not each.pin and each.module != "torch"]
     if own:
-        lines.append(
-            f"Others have to install {_list_names(own)} themselves: yours is not from PyPI."
-        )
+        names = _list_names(own)
+        lines.append(f"Others have to install {names} themselves: yours is not from PyPI.")
     secret = credentials.drop_redacted_arguments(arguments)[1]
     if secret:
         lines.append(f"This secret argument is not sent: {make_printable(' '.join(secret))}")
@@ -383,4 +367,4 @@ def _print_invitation(participant: Participant, is_private: bool) -> None:
                 "does. Check that `decent relay` runs there, and that its port is open"
             )
     if problem:
-        _print_notice(f"warning: {problem}\n")
+        print(_wrap(f"decent: warning: {problem}\n"), file=sys.stderr, flush=True)

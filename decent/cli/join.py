@@ -39,8 +39,8 @@ SHOWN_FILES = 30
 AGREED = "DECENT_AGREED"
 """The command continues in an environment with the run's libraries. This variable has the digest of
 what the user has agreed to."""
-WORDS = "decent.join_words"
-"""a key of `ctx.meta`"""
+COMMAND_LINE = "decent.join_command_line"
+"""the key of `ctx.meta` that holds all words after `decent join`, to repeat the command"""
 BROWSE_S = 3.0
 """how long the local network is searched for runs"""
 
@@ -49,7 +49,7 @@ class JoinCommand(click.Command):
     """A command that passes arguments after `--` to the script, and keeps argv in `ctx.meta`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        ctx.meta[WORDS] = [*args]
+        ctx.meta[COMMAND_LINE] = [*args]
         end = args.index("--") if "--" in args else len(args)
         rest = super().parse_args(ctx, args[:end])
         ctx.params["arguments"] = (*ctx.params["arguments"], *args[end + 1 :])
@@ -108,6 +108,7 @@ def join(
     from decent.cli import run
     from decent.files.outputs import new_name
     from decent.launcher.friends import folders
+    from decent.launcher.friends.data import format_size
     from decent.launcher.friends.entrance import ReachableRendezvous, local_hosts
     from decent.launcher.friends.invitation import InvitationCode
     from decent.launcher.friends.invited import Participant
@@ -122,7 +123,7 @@ def join(
     with stop_signals_as_interrupts(), ExitStack() as stack:
         network = stack.enter_context(closing(LocalNetwork(local_hosts())))
         parsed = parsed or _ask_to_join_local_run(network, own, yes)
-        again = ["decent", "join", *([] if code else [str(parsed)]), *ctx.meta[WORDS]]
+        again = ["decent", "join", *([] if code else [str(parsed)]), *ctx.meta[COMMAND_LINE]]
         parsed, keys, found, earlier = _find_latest_run(parsed, network, own.out)
         parsed = structs.replace(parsed, key=keys.key)
         if arguments and not found.offer.has_script:
@@ -140,13 +141,15 @@ def join(
         if environment is not None:
             stack.close()
             _restart_in_environment(environment, again, _digest_of_received_code(found))
-        _receive_files(workplace)
+        with options.progress_on_stderr() as tell:
+            workplace.place_files(tell)
+        if workplace.shipments:
+            received = format_size(workplace.download.received)
+            click.echo(f"The data are complete; {received} had to be received.", err=True)
         plan = _make_plan(found, workplace, own, earlier)
         before = folders.own_machine(earlier) if earlier else None
-        port = next(
-            (port for _, port in parse_valid_addresses(before.addresses[-1:] if before else [])),
-            None,
-        )
+        addresses = parse_valid_addresses(before.addresses[-1:] if before else [])
+        port = next((port for _, port in addresses), None)
         entrance = ReachableRendezvous.open(parsed.token, port, plan.config.runtime, maps_port)
         stack.callback(entrance.close)
         if entrance.mapping is not None:
@@ -286,9 +289,8 @@ def _find_latest_run(
         try:
             return code, keys, _find_run(code, keys, network, earlier, tell), earlier
         except join.HasSuccessor:
-            raise RuntimeFault(
-                "this invitation leads to two different runs. Ask for a new one"
-            ) from None
+            message = "this invitation leads to two different runs. Ask for a new one"
+            raise RuntimeFault(message) from None
 
 
 def _find_run(
@@ -350,7 +352,10 @@ def _ask_for_consent(
     _show_downloads(workplace, environment)
     if environment is not None:
         needs = structs.replace(needs, libraries=[each for each in needs.libraries if not each.pin])
-    _warn_of_version(found)
+    if found.terms.decent != __version__:
+        theirs = make_printable(found.terms.decent)
+        warning = f"this machine has version {__version__} of decent, and the run has {theirs}"
+        click.echo(f"decent: warning: {warning}", err=True)
     for warning in (*needs.check(arguments, own.settings), *readiness.warnings()):
         click.echo(f"decent: warning: {make_printable(warning)}", err=True)
     workplace.download.check_disk_space()
@@ -390,16 +395,6 @@ def _restart_in_environment(
     shell.exec_command([str(environment.python), "-P", "-m", *command], {AGREED: agreed})
 
 
-def _receive_files(workplace: GuestFolders) -> None:
-    from decent.launcher.friends.data import format_size
-
-    with options.progress_on_stderr() as tell:
-        workplace.place_files(tell)
-    if workplace.shipments:
-        received = format_size(workplace.download.received)
-        click.echo(f"The data are complete; {received} had to be received.", err=True)
-
-
 def _make_plan(
     found: FoundRun, workplace: GuestFolders, own: RunOptions, earlier: Path | None
 ) -> CheckedRun:
@@ -423,13 +418,6 @@ def _make_plan(
     return replace(plan, out=earlier, resumes=True) if is_same else plan
 
 
-def _warn_of_version(found: FoundRun) -> None:
-    if found.terms.decent != __version__:
-        theirs = make_printable(found.terms.decent)
-        warning = f"this machine has version {__version__} of decent, and the run has {theirs}"
-        click.echo(f"decent: warning: {warning}", err=True)
-
-
 def _no_terminal_error() -> ConfigError:
     return ConfigError(
         "the code of another person runs only if you agree, and there is no terminal to ask you",
@@ -438,8 +426,7 @@ def _no_terminal_error() -> ConfigError:
 
 
 def _show_files(offer: OfferedRun, arguments: Sequence[str]) -> None:
-    """Show the names and sizes of the files, and the beginning of the first that is not empty. A
-    script comes first."""
+    """List the files, and show the start of the first that is not empty. A script comes first."""
     from decent.inputs.notebook import readable_text
 
     click.echo("This run trains with the code of another person:\n", err=True)
@@ -451,10 +438,8 @@ def _show_files(offer: OfferedRun, arguments: Sequence[str]) -> None:
         if f"script.{kind}" in offer.names:
             click.echo(f"\n  {kind}: {make_printable(offer.names[f'script.{kind}'])}", err=True)
     if arguments:
-        click.echo(
-            f"\n  arguments: {make_printable(shlex.join(hide_in_arguments(arguments)))}",
-            err=True,
-        )
+        shown = make_printable(shlex.join(hide_in_arguments(arguments)))
+        click.echo(f"\n  arguments: {shown}", err=True)
     click.echo("", err=True)
     first = next((name for name, data in offer.files.items() if data), "")
     lines = readable_text(offer.files.get(first, b""), first).splitlines()
@@ -486,7 +471,6 @@ def _confirm_received_files(offer: OfferedRun) -> None:
 
 
 def _received_file_lines(offer: OfferedRun) -> Iterator[str]:
-    """Yield the lines of all received files."""
     from decent.inputs.notebook import readable_text
 
     for name, data in offer.files.items():

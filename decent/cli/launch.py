@@ -288,7 +288,6 @@ launch.params.sort(key=lambda each: _POSITIONS.get(each.opts[0], len(_POSITIONS)
 def _print_dry_run(
     plan: CheckedRun, remote: Mapping[str, Sequence[str]], engine: str | None, words: Sequence[str]
 ) -> None:
-    """Print the topology, and the commands that would run on other machines."""
     from decent.launcher import slurm
     from decent.observe.console import make_console
     from decent.observe.topology import render_topology
@@ -324,6 +323,7 @@ def config_and_script(
     targets: tuple[str, ...], module: str | None, arguments: tuple[str, ...]
 ) -> tuple[options.Target, Script]:
     """Split a command's positional arguments into the configuration and the script to run."""
+    from decent.inputs.finder import included_files
     from decent.inputs.notebook import is_notebook
     from decent.inputs.script import IN_WORKER, NONE, PYTHON, SUFFIXES, Script, command_name
 
@@ -339,8 +339,12 @@ def config_and_script(
         script = Script(file=file, module=module, arguments=arguments)
     elif words and _is_program(words[-1], arguments):
         script = Script(command=command_name(words.pop()), arguments=arguments)
-    config_words = [each for each in words if each != file]
-    target = options.config_in_arguments(config_words)
+    words = [each for each in words if each != file]
+    target: options.Target = next(iter(words), None)
+    if len(words) == 2 and words[0] in included_files("launch") and Path(words[1]).is_file():
+        target = words[0], words[1]
+    elif len(words) > 1:
+        raise click.UsageError(f"unexpected {' '.join(words[1:])}: only a script takes arguments")
     if "--set" in arguments:
         message = f"--set after {script.program} is an argument of the script"
         click.echo(f"decent: warning: {message}, not an option of decent", err=True)

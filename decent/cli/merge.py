@@ -162,7 +162,6 @@ def _read_rank(text: str) -> Rank:
 
 
 def _describe_adapter_merge(layers: MergedLayers) -> Iterator[str]:
-    """Yield lines that report the rank and approximation error of the merged LoRA layers."""
     ranks = f"rank {min(layers.ranks)}"
     if len(layers.ranks) > 1:
         ranks = f"ranks {min(layers.ranks)} to {max(layers.ranks)}"

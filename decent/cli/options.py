@@ -6,7 +6,7 @@ Options that set a key of a configuration are made from the declaration of the k
 
 import json
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import datetime
@@ -185,17 +185,6 @@ def place_option[Command: Callable[..., Any]](**changes: Any) -> Callable[[Comma
     return click.option("--place", callback=_worker_numbers, **arguments | changes)
 
 
-def config_in_arguments(words: Sequence[str]) -> Target:
-    """Return the configuration (a name, a file or both) given by the positional arguments."""
-    from decent.inputs.finder import included_files
-
-    if len(words) == 2 and words[0] in included_files("launch") and Path(words[1]).is_file():
-        return words[0], words[1]
-    if len(words) > 1:
-        raise click.UsageError(f"unexpected {' '.join(words[1:])}: only a script takes arguments")
-    return next(iter(words), None)
-
-
 def print_result(result: Any, as_json: bool, soft_wrap: bool = False) -> None:
     """Print the result of a command: as JSON, or the way rich renders it."""
     from decent.observe.console import make_console
@@ -204,6 +193,14 @@ def print_result(result: Any, as_json: bool, soft_wrap: bool = False) -> None:
         click.echo(json.dumps(result, indent=2, allow_nan=False))
     else:
         make_console(soft_wrap=soft_wrap).print(result)
+
+
+def busy_on_stderr(text: str) -> AbstractContextManager[object]:
+    """Return a context that shows `text` during work without measurable progress."""
+    from decent.observe.console import make_console
+    from decent.observe.live import show_busy
+
+    return show_busy(make_console(stderr=True), text)
 
 
 def progress_on_stderr() -> AbstractContextManager[Callable[..., None]]:

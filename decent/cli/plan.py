@@ -84,8 +84,6 @@ def plan(
     from rich.console import Group
     from rich.text import Text
 
-    from decent.observe.console import make_console
-    from decent.observe.live import show_busy
     from decent.plan.forecast import forecast
     from decent.plan.models_sent import render_models_sent
     from decent.plan.render import render_forecast
@@ -99,7 +97,7 @@ def plan(
     config = planned.config
     measured = None
     if config.script.is_set:
-        with show_busy(make_console(stderr=True), "running the script"):
+        with options.busy_on_stderr("running the script"):
             measured, steps = measure_script(config)
         config = replace(config, steps=steps or SCRIPT_STEPS)
     topology = config.make_topology()  # its rates depend on the steps
@@ -122,30 +120,23 @@ def check_machine(
     interface: str | None,
     as_json: bool,
 ) -> int:
-    """Print what was found on this machine, with a remedy where something is wrong.
-
-    Returns the exit code: 1 if the run would fail.
-    """
-    from decent.observe.console import make_console
+    """Print what was found on this machine, with remedies. Return 1 if the run would fail."""
     from decent.observe.formatting import make_label_table
-    from decent.observe.live import show_busy
     from decent.plan import machine
     from decent.topology.links import with_links
 
-    with show_busy(make_console(stderr=True), "checking this machine"):
+    with options.busy_on_stderr("checking this machine"):
         topology = with_links(config.make_topology())
         found = [*machine.check_machine(config, topology, place, interface)]
     if as_json:
         options.print_result([each._asdict() for each in found], as_json)
     else:
-        options.print_result(
-            make_label_table({each.about: _format_finding(each) for each in found}), as_json
-        )
+        table = make_label_table({each.about: _format_finding(each) for each in found})
+        options.print_result(table, as_json)
     return 1 if any(each.fails for each in found) else 0
 
 
 def _format_finding(finding: MachineFinding) -> Text:
-    """Return the finding with the remedy in a second line."""
     from rich.text import Text
 
     if not finding.remedy:

@@ -100,7 +100,12 @@ def report(
     if audit:
         ctx.exit(audit_run(runs[0], edges, as_json))
     elif trace is not None:
-        write_trace(runs[0], trace)
+        from decent.observe import perfetto
+
+        check_file(trace, option="--trace")
+        with explaining_write_errors(trace, "--trace"):
+            count = perfetto.write_perfetto(runs[0], trace)
+        click.echo(f"{trace}: {count:,} events. Open it at https://ui.perfetto.dev")
     elif csv is not None:
         _write_curves(runs, csv)
     elif xs or ys or _is_sweep(runs) or (out and out.suffix.lower() in (".svg", ".pdf", ".png")):
@@ -122,7 +127,6 @@ def _is_sweep(folders: Sequence[Path]) -> bool:
 def _write_figure(
     folders: Sequence[Path], out: Path | None, xs: Sequence[str], ys: Sequence[str]
 ) -> None:
-    """Draw the figure of a sweep or of several runs, and print where it is."""
     from decent.observe import style
     from decent.observe.report import figure, groups
 
@@ -143,7 +147,6 @@ def _write_figure(
 
 
 def _write_page(runs: Sequence[Path], out: Path | None) -> None:
-    """Write the page about these runs, and print where it is."""
     from decent.files.run_folder import RunFolder
     from decent.observe import report as reports
 
@@ -158,7 +161,6 @@ def _write_page(runs: Sequence[Path], out: Path | None) -> None:
 
 
 def _write_curves(runs: Sequence[Path], file: Path) -> None:
-    """Write the curves of these runs, or of a sweep, as a CSV table."""
     from decent.observe import curves
     from decent.observe.report import groups
 
@@ -171,21 +173,8 @@ def _write_curves(runs: Sequence[Path], file: Path) -> None:
     click.echo(file)
 
 
-def write_trace(run: Path, file: Path) -> None:
-    """Write the events of a run for Perfetto."""
-    from decent.observe import perfetto
-
-    check_file(file, option="--trace")
-    with explaining_write_errors(file, "--trace"):
-        count = perfetto.write_perfetto(run, file)
-    click.echo(f"{file}: {count:,} events. Open it at https://ui.perfetto.dev")
-
-
 def audit_run(run: Path, edges: bool, as_json: bool) -> int:
-    """Print whether the ledgers of a run account for every change to its models.
-
-    Returns the exit code.
-    """
+    """Print whether a run's ledgers account for every change, and return the exit code."""
     from decent.observe.audit import render
 
     try:

@@ -168,7 +168,6 @@ def execute_plan(
 
 
 def _add_comparison(plan: CheckedRun, result: Result) -> Result:
-    """Train the baselines that `--compare` asks for, and add their metrics to `result`."""
     with progress_line(make_console(stderr=True)) as tell:
         if not plan.config.script.is_set:
             tell("training alone, without communication, and with all-reduce")
@@ -285,8 +284,7 @@ def print_summary(
     else:
         with DisplayGuard(make_console(stderr=True), "the table of results"):
             print_result(render_results(summary, make_console().width), as_json)
-            answers = render_answers(folder)
-            if answers is not None:
+            if (answers := render_answers(folder)) is not None:
                 print_result(answers, as_json)
     click.echo(err=as_json)
     with DisplayGuard(make_console(stderr=True), "the script's files"):
@@ -300,8 +298,7 @@ def print_summary(
     if summary["how_to_merge"]:
         click.echo(summary["how_to_merge"], err=as_json)
     click.echo(f"run folder: {folder}", err=as_json)
-    code = code_to_load(folder)
-    if code:
+    if code := code_to_load(folder):
         click.echo(f"\nto load the result:\n\n{textwrap.indent(code, '    ')}\n", err=as_json)
     workers = RunFolder(folder).existing_workers()
     if summary["interrupted"] and any(any(each.checkpoints.glob("*.pt")) for each in workers):

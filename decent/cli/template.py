@@ -58,6 +58,8 @@ def template(
     arguments = ["--min-workers", str(workers // 2 + 1), *words]
     quote = COMMANDS.get(cluster, shlex.join)
     gpus = gpus_of_worker(plan.config)
+    root = included_folder("launch").parent
+    checkout = str(root) if (root / "pyproject.toml").is_file() else "/YOUR-CLONE-OF-DECENT"
     values = {
         "workers": workers,
         "processors": plan.config.runtime.fixed_threads + 1,
@@ -65,7 +67,7 @@ def template(
         "name": re.sub(r"[^\w.-]", "_", new_name(plan.name).name, flags=re.ASCII),
         "folder": str(Path.cwd()).replace("%", "%%"),  # only systemd's unit has it
         "python": quote([sys.executable]),
-        "source": json.dumps(_source_checkout_path(), ensure_ascii=False),
+        "source": json.dumps(checkout, ensure_ascii=False),
         "words": shlex.join(words),
         "arguments": quote(arguments),
     }
@@ -76,14 +78,6 @@ def template(
         for worker in range(copies):
             own = ",".join(map(str, range(worker * gpus, (worker + 1) * gpus)))
             click.echo(_fill_placeholders(line, {**values, "worker": worker, "own_gpus": own}))
-
-
-def _source_checkout_path() -> str:
-    """Return the path of decent's source checkout, or a placeholder if it does not run from one."""
-    root = included_folder("launch").parent
-    if (root / "pyproject.toml").is_file():
-        return str(root)
-    return "/YOUR-CLONE-OF-DECENT"
 
 
 def _fill_placeholders(line: str, values: Mapping[str, object]) -> str:

@@ -70,8 +70,6 @@ def show(
       decent topology show wan8 --rate 0.04
       decent topology show ring -n 4 --link bandwidth=50Mbit --parameters 30e6 --step 2
     """
-    from decent.observe.console import make_console
-    from decent.observe.live import show_busy
     from decent.observe.topology import as_dict, is_chi_2_slow, render_topology
     from decent.topology.graph import LARGEST_SPECTRUM
     from decent.topology.links import DEFAULT_LINK, update_link, with_links
@@ -84,12 +82,10 @@ def show(
     if LARGEST_DENSE < found.n <= LARGEST_SPECTRUM:
         figures = "χ₁" if is_chi_2_slow(found) and not as_json else "χ₁ and χ₂"
         message = f"computing {figures} for {found.n} workers"
-        waiting = show_busy(make_console(stderr=True), message)
+        waiting = options.busy_on_stderr(message)
     with waiting:
-        if as_json:
-            options.print_result(as_dict(found, parameters, step), as_json)
-        else:
-            options.print_result(render_topology(found, parameters, step), as_json)
+        describe = as_dict if as_json else render_topology
+        options.print_result(describe(found, parameters, step), as_json)
 
 
 @topology.command(short_help="Find the rates that mix fastest.")
@@ -127,9 +123,8 @@ def optimize(
         check_suffix(out)
         check_file(out)
     progress = partial(click.echo, err=True)
-    best = optimize(
-        find_topology(which, workers, None), total, prune=not keep_edges, progress=progress
-    )
+    found = find_topology(which, workers, None)
+    best = optimize(found, total, prune=not keep_edges, progress=progress)
     if out is not None:
         save(best.optimised, out)
     options.print_result(comparison_as_dict(best) if as_json else render_comparison(best), as_json)

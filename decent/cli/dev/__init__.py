@@ -7,10 +7,6 @@ from decent.cli.dev.replay import replay
 from decent.cli.group import CommandGroup
 
 
-@click.group(cls=CommandGroup, short_help="Test decent itself.")
+@click.group(cls=CommandGroup, commands=[chaos, replay], short_help="Test decent itself.")
 def dev() -> None:
     """Test decent itself. You do not need these commands to train a model."""
-
-
-for command in (chaos, replay):
-    dev.add_command(command)

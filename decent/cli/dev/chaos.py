@@ -109,9 +109,8 @@ def chaos(
 
         result = run_chaos(config, settings, folder.path, loss_within=share, on_status=on_faults)
     as_json = given["as_json"]
-    options.print_result(
-        result if as_json else render_chaos_result(result), as_json, soft_wrap=True
-    )
+    shown = result if as_json else render_chaos_result(result)
+    options.print_result(shown, as_json, soft_wrap=True)
     click.echo(f"\nrun folder: {folder.path}", err=as_json)
     if result["interrupted"]:
         ctx.exit(INTERRUPTED)

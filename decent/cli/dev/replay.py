@@ -58,8 +58,6 @@ def replay(run: Path, worker: int, until: str | None, out: Path | None) -> None:
     from decent.files.outputs import check_file, explaining_write_errors
     from decent.files.run_folder import RunFolder
     from decent.launcher import resume
-    from decent.observe.console import make_console
-    from decent.observe.live import show_busy
     from decent.observe.traces import check_run_folder
     from decent.runtime.replay.recording import check_versions
 
@@ -74,7 +72,7 @@ def replay(run: Path, worker: int, until: str | None, out: Path | None) -> None:
 
     steps, at_s = (float(each or "inf") for each in match.groups())
     moment = replaying.StopCondition(worker, steps, at_s) if until else None
-    with show_busy(make_console(stderr=True), "repeating the run"):
+    with options.busy_on_stderr("repeating the run"):
         workers = replaying.replay(run, config, moment)
     rounded = any(each.rounded or each.models for each in workers)
     result = "the same messages" if rounded else "the same to the bit"
@@ -100,7 +98,6 @@ def replay(run: Path, worker: int, until: str | None, out: Path | None) -> None:
 def _explain_inexact_comparison(
     machines: list[dict[str, str]], workers: list[ReplayedWorker]
 ) -> str:
-    """Explain why a replay was compared within a rounding tolerance instead of bit by bit."""
     text = "the recording does not say on which kind of processor it was made"
     if machines:
         names = "; ".join(", ".join(machine.values()) for machine in machines)

@@ -5,7 +5,7 @@ from pathlib import Path
 import click
 
 from decent.cli.launch import SCRIPT_ARGUMENTS, ScriptCommand
-from decent.cli.options import FILE
+from decent.cli.options import COUNT, FILE
 
 
 @click.command(cls=ScriptCommand, short_help="Tune and compare methods in simulations.")
@@ -15,7 +15,7 @@ from decent.cli.options import FILE
 @click.option(
     "-j",
     "--jobs",
-    type=click.IntRange(min=1),
+    type=COUNT,
     metavar="N",
     help="Number of runs at a time.  [one for each core; 1 with a GPU or a script]",
 )
