@@ -110,8 +110,7 @@ class CheckedRun:
 
     @property
     def title(self) -> str:
-        """The first line of a run, such as "digits · 8 workers (graph: complete) · averaging over
-        all workers (diloco, everyone)"."""
+        """The first line of a run, such as "digits · 8 workers (graph: complete) · DiLoCo"."""
         return self.title_with(planned_method(self.config))
 
     def title_with(self, method: MethodNames) -> str:
@@ -207,7 +206,8 @@ def run(
     for notice in plan.unused_notices():
         warnings.warn(notice, InputWarning, stacklevel=2)
 
-    result = run_plan(plan, engine, lambda folder: nullcontext(on_status or _ignore_statuses))
+    show = on_status or (lambda statuses: None)
+    result = run_plan(plan, engine, lambda folder: nullcontext(show))
     if result.summary["interrupted"]:
         raise KeyboardInterrupt(f"the run in {result.folder} was interrupted")
     if compare:
@@ -216,9 +216,8 @@ def run(
         try:
             write_report(result)
         except Exception as error:
-            warnings.warn(
-                f"the report could not be written ({describe_exception(error)})", stacklevel=2
-            )
+            message = f"the report could not be written ({describe_exception(error)})"
+            warnings.warn(message, stacklevel=2)
     return result
 
 
@@ -239,10 +238,6 @@ def _prepare_resuming(
     for damage in found.damaged:
         warnings.warn(f"{damage}. The checkpoint before it is used", stacklevel=3)
     return found
-
-
-def _ignore_statuses(statuses: list[WorkerStatus]) -> None:
-    """Do nothing: the default `on_status` callback."""
 
 
 def _settings_as_strings(settings: Mapping[str, Any] | Iterable[str]) -> list[str]:
@@ -492,9 +487,8 @@ def _ideal_simulation(plan: CheckedRun, outcome: Outcome) -> dict[str, dict[str,
         return {}
     try:
         exact = configs.ExchangeTable(codec="exact")
-        ideal = msgspec.structs.replace(
-            config, method=configs.MethodTable(name="ideal"), exchange=exact
-        )
+        method = configs.MethodTable(name="ideal")
+        ideal = msgspec.structs.replace(config, method=method, exchange=exact)
         curve = simulation.simulate(ideal)["curve"]
     except DecentError:  # such as for a schedule that reacts
         return {}

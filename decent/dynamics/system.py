@@ -59,10 +59,8 @@ class System:
     def __post_init__(self) -> None:
         size = len(self.slots)
         if size == 0 or len(set(self.slots)) < size:
-            message = (
-                f"a System needs at least one slot, all with different names; got {self.slots!r}"
-            )
-            raise DynamicsError(message)
+            message = "a System needs at least one slot, all with different names"
+            raise DynamicsError(f"{message}; got {self.slots!r}")
         object.__setattr__(self, "flow", _checked_constant("flow", self.flow, (size, size)))
         for name in ("probe", "residual", "kick", "message", "mix"):
             object.__setattr__(self, name, _checked_constant(name, getattr(self, name), (size,)))
@@ -176,8 +174,7 @@ class System:
         return self.probe @ state
 
     def kick_by(self, state: State, gradient: State) -> None:
-        """Apply a gradient event to `state[S, d]`. `gradient[d]` was computed at its
-        `gradient_point`."""
+        """Apply a gradient event to `state[S, d]`; `gradient[d]` is that at `gradient_point`."""
         state += np.outer(self.kick, gradient + self.residual @ state)
 
 
@@ -273,43 +270,34 @@ def system_on(dynamics: Dynamics, topology: Topology, pace: float = 1.0) -> Syst
     """
     uses_chi = getattr(dynamics, "uses_chi", True)
     chi = (topology.chi_1 / pace, topology.chi_2 / pace) if uses_chi else (1.0, 1.0)
-    call = "system(χ₁, χ₂)"
-    system = _call_user_method(dynamics, call, lambda: dynamics.system(*chi))
+    call = f"system(χ₁, χ₂) of dynamics {dynamics.name!r}"
+    system = _call_user_method(call, lambda: dynamics.system(*chi))
     if not isinstance(system, System):
-        raise _invalid_dynamics_error(
-            dynamics, call, f"returned a {type(system).__name__}, not a System"
-        )
-    call = "initial(x)"
+        raise DynamicsError(f"{call} returned a {type(system).__name__}, not a System")
+    call = f"initial(x) of dynamics {dynamics.name!r}"
     x = np.array([1.0, -2.0, 0.5])
     slots = len(system.slots)
-    state = _call_user_method(dynamics, call, lambda: dynamics.initial(x.copy()))
+    state = _call_user_method(call, lambda: dynamics.initial(x.copy()))
     if not isinstance(state, np.ndarray) or state.shape != (slots, len(x)):
         given = f"a {type(state).__name__} of shape {np.shape(state)} for x of length 3"
         expected = f"an array of shape ({slots}, 3), with one row for each slot"
-        raise _invalid_dynamics_error(dynamics, call, f"returned {given}, not {expected}")
+        raise DynamicsError(f"{call} returned {given}, not {expected}")
     if not np.isfinite(state.astype(np.float64)).all():
-        raise _invalid_dynamics_error(
-            dynamics, call, f"returned numbers that are not finite: {state.tolist()}"
-        )
+        raise DynamicsError(f"{call} returned numbers that are not finite: {state.tolist()}")
     if not np.array_equal(state[0], x):
         problem = f"must have x = {x.tolist()} in row 0, but returned {state.tolist()}"
-        raise _invalid_dynamics_error(dynamics, call, problem)
+        raise DynamicsError(f"{call} {problem}")
     return system
 
 
-def _call_user_method(dynamics: Dynamics, what: str, function: Callable[[], Any]) -> Any:
+def _call_user_method(call: str, function: Callable[[], Any]) -> Any:
     """Call a method of a user's dynamics, and turn its errors into DynamicsError."""
     try:
         return function()
     except DynamicsError:
         raise
     except Exception as error:
-        problem = f"failed with {type(error).__name__}: {error}"
-        raise _invalid_dynamics_error(dynamics, what, problem) from error
-
-
-def _invalid_dynamics_error(dynamics: Dynamics, what: str, problem: str) -> DynamicsError:
-    return DynamicsError(f"{what} of dynamics {dynamics.name!r} {problem}")
+        raise DynamicsError(f"{call} failed with {type(error).__name__}: {error}") from error
 
 
 def check_positive(name: str, value: float) -> None:

@@ -36,7 +36,6 @@ def _is_in_folders(path: str, folders: Collection[str]) -> bool:
 
 
 def _list_top_folders(top: str) -> dict[str, set[str]]:
-    """Return the paths in each of the small folders that are nearest to `top`."""
     found = {}
     folders = [top]
     for folder in islice(folders, LISTED):

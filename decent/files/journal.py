@@ -157,7 +157,6 @@ class Journal:
 
 
 def _with_format_number(data: bytes) -> bytes:
-    """Insert the format version into the first JSON line of `data`, if that line is an object."""
     if not data.startswith(b'{"'):
         return data
     return b'{"%s":%d,%s' % (compat.KEY.encode(), compat.FORMAT, data[1:])
@@ -222,7 +221,6 @@ def read(
 
 
 def _split_format_number(line: bytes, path: Path) -> tuple[int, bytes]:
-    """Split a journal line into its leading format version and the rest of the line."""
     beginning, comma, rest = line.partition(b",")
     alone = beginning + b"}" if comma else line
     number = compat.check_format_number(json.loads(alone)[compat.KEY], path)

@@ -59,7 +59,6 @@ def write_keys(keys: Keys, name: str) -> tuple[Path, Path]:
 
 
 def _create_with_mode(path: Path, mode: int, text: str) -> None:
-    """Create a file that has this `mode` from the start."""
     with ConfigError.about(path, remedy="choose another name with -o"):
         handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
         with os.fdopen(handle, "w", encoding="utf-8") as file:

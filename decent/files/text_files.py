@@ -38,8 +38,7 @@ def _not_utf_8(name: object, line: int) -> NotUtf8:
 
 
 def find_files(root: Path, pattern: str = "*") -> list[Path]:
-    """Return the file `root`, or the files in this folder and its subfolders that are not hidden,
-    sorted by their paths."""
+    """Return the file `root`, or all files below that folder that are not hidden, sorted."""
     if root.is_file():
         return [root]
     return [

@@ -90,8 +90,7 @@ class Script(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
 
     @property
     def words(self) -> list[str]:
-        """The script and its arguments as they are written after `decent launch`, for display:
-        secrets are hidden."""
+        """The script and its arguments as written after `decent launch`, with secrets hidden."""
         arguments = self.without_secrets().arguments
         if self.module is not None:
             return ["-m", self.module, *arguments]
@@ -200,5 +199,4 @@ def without_unused_tables(tables: dict[str, Any]) -> dict[str, Any]:
 
 
 def _names_script(table: Any) -> bool:
-    """Return whether the table `script` of a configuration names a program."""
     return isinstance(table, dict) and any(table.get(kind) for kind in KINDS)

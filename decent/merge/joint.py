@@ -30,7 +30,7 @@ class Relations:
         self._gram = np.zeros((n + 1, n + 1))
 
     def add(self, rows: Matrix) -> None:
-        """Accumulate the inner products of the next slice [n, m] of the n vectors."""
+        """Accumulate the inner products of the next columns [n, m] of the n vectors."""
         middle = np.sort(rows, axis=0)[len(rows) // 2]
         parts = np.vstack([rows - middle, middle])
         self._gram += parts @ parts.T
@@ -98,8 +98,7 @@ class Affine(Joint):
 
     def combine(self, rows: Matrix, weights: Vector, relations: Relations | None) -> Vector:
         assert relations is not None
-        combined: Vector = self.shares(weights, relations) @ rows
-        return combined
+        return self.shares(weights, relations) @ rows
 
 
 def check_equal_weights(joint: Joint, weights: Vector) -> None:

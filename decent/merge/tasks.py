@@ -28,8 +28,7 @@ class TaskArithmetic(Joint):
     based = True
 
     def combine(self, rows: Matrix, weights: Vector, relations: Relations | None) -> Vector:
-        combined: Vector = self.scale * (weights @ rows)
-        return combined
+        return self.scale * (weights @ rows)
 
 
 @dataclass(frozen=True)

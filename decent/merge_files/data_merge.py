@@ -82,7 +82,6 @@ def gram_matrices(
 def _accumulate_gram_matrix(
     grams: dict[str, Tensor], name: str, module: nn.Module, inputs: tuple[Tensor, ...]
 ) -> None:
-    """Add the inputs of a layer to its Gram matrix."""
     X = inputs[0].double()
     if isinstance(module, nn.Conv2d):
         padding: Any = module.padding

@@ -245,7 +245,6 @@ class _TensorMerger:
             self._relations = self._measure_model_distances()
 
     def _measure_model_distances(self) -> Relations:
-        """Measure the distances between the models, over all tensors that the operator merges."""
         found = Relations(len(self._models))
         for name in filter(self._is_elementwise, self.kinds):
             flat = [model.tensor(name).reshape(-1) for model in self._models]
@@ -282,11 +281,9 @@ class _TensorMerger:
         return 0.0 if self._base is None else flatten_tensors(self._read(self._base, name))
 
     def _apply_operator(self, joint: Joint, name: str) -> Vector:
-        """Merge a tensor of all models with `joint`, and return one flat vector."""
         blocks = column_blocks(self._prepared_rows(joint, name))
         combined = [joint.combine(block, self._shares, self._relations) for block in blocks]
-        merged: Vector = np.concatenate([np.empty(0), *combined]) + self._base_values(name)
-        return merged
+        return np.concatenate([np.empty(0), *combined]) + self._base_values(name)
 
     def parts(self, name: str) -> Iterator[Tensor]:
         """Yield the values of a merged tensor, some at a time, as flat tensors."""

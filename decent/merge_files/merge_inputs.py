@@ -81,8 +81,7 @@ class MergeInput:
         return found
 
     def kinds(self) -> dict[str, tuple[str, list[int]]]:
-        """Return the dtype, as safetensors writes it, and the shape of each tensor, without reading
-        its values."""
+        """Return each tensor's dtype in safetensors, and its shape, without reading its values."""
         found = {}
         for name, stored in self._stored_names.items():
             part = self._files[stored].get_slice(stored)

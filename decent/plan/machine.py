@@ -79,9 +79,8 @@ def check_machine(
         except InputError as error:
             yield MachineFinding("task", str(error), "correct the configuration", True)
     worker_bytes = sizes["training_bytes"] + sizes["gossip_bytes"]
-    memory_bytes = len(workers) * worker_bytes + (
-        capacity.memory_mb(len(workers), config.apart) << 20
-    )
+    memory_bytes = len(workers) * worker_bytes
+    memory_bytes += capacity.memory_mb(len(workers), config.apart) << 20
     yield _check_memory(memory_bytes, config.script.is_set)
     disk_bytes = len(workers) * sizes["gossip_bytes"]
     if config.runtime.checkpoint_every:
@@ -245,7 +244,6 @@ def _check_address(
     host: str | None,
     distributed: bool,
 ) -> MachineFinding:
-    """Check that the workers can listen at their addresses."""
     try:
         address = host or own_address_towards(OTHER_MACHINE)
     except OSError as error:

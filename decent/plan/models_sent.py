@@ -12,10 +12,7 @@ WIDTH = 40
 
 
 def render_models_sent(sent: Sequence[float], steps: int, topology: Topology) -> RenderableType:
-    """Render a bar chart of how many models a worker sends in each range of steps.
-
-    `sent` is how many models a worker sends in each part.
-    """
+    """Render a bar chart of the models that a worker has `sent` in each range of steps."""
     table = make_table("steps", "models sent", "")
     table.columns[2].justify = "left"
     most = max(max(sent), 1e-12)

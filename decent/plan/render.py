@@ -63,16 +63,13 @@ def _format_speed(mbps: float | None) -> str:
 
 
 def _summary_rows(forecast: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield the (label, value) rows of the forecast's summary table."""
     step = f"{forecast['step_s']:.3g} s"
     if forecast["step_s"] == forecast["measured_step_s"]:
         step += ", measured with one worker on this machine"
     yield "model", format_count(forecast["parameters"], "parameter")
     yield "one step", step
-    yield (
-        "whole run",
-        f"{format_duration(forecast['run_s'])}, and {forecast['merge_s']:.3g} s for the merge",
-    )
+    whole = format_duration(forecast["run_s"])
+    yield "whole run", f"{whole}, and {forecast['merge_s']:.3g} s for the merge"
     relayed = sum(edge["relayed"] for edge in forecast["edges"])
     if relayed:
         relay = format_count(relayed, "edge")
@@ -94,10 +91,8 @@ def _summary_rows(forecast: dict[str, Any]) -> Iterator[tuple[str, str]]:
         which = "all" if share == 1 else f"the largest {100 * share:.2g} %"
         yield "a worker sends", f"{which} of its changes, after {often}"
     if gossip := forecast["gossip"]:
-        yield (
-            "exchanges of a worker",
-            f"{gossip['exchanges']:.2g} in a step, limited by its {gossip['limit']}",
-        )
+        exchanges = f"{gossip['exchanges']:.2g} in a step, limited by its {gossip['limit']}"
+        yield "exchanges of a worker", exchanges
     memory = f"{decimal(forecast['gossip_bytes'])} for exchanges"
     if forecast["training_bytes"] is not None:
         memory = f"{decimal(forecast['training_bytes'])} for training, {memory}"
@@ -106,7 +101,6 @@ def _summary_rows(forecast: dict[str, Any]) -> Iterator[tuple[str, str]]:
 
 
 def _advise_on_rate(forecast: dict[str, Any], busiest: dict[str, Any]) -> Iterator[str]:
-    """Yield advice to lower the exchange rate if the busiest link cannot keep up."""
     if busiest["made"] < 0.95 / (1 + IN_USE):
         most = forecast["step_s"] / busiest["exchange_s"]
         yield (

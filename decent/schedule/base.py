@@ -439,7 +439,6 @@ class Agenda:
         self._suspended = [list(each) for each in state["suspended"]]
 
     def _advance_schedule(self) -> None:
-        """Advance the schedule's iterator to its next exchange."""
         before = self.next_time
         try:
             contact = next(self._contacts, (math.inf, None))
@@ -466,9 +465,8 @@ class Agenda:
             when, peer = contact
             time = float(when)
         except TypeError, ValueError:
-            raise self._invalid_yield_error(
-                f"{contact!r}", "yield pairs (time, peer or None)"
-            ) from None
+            remedy = "yield pairs (time, peer or None)"
+            raise self._invalid_yield_error(repr(contact), remedy) from None
         if math.isnan(time) or time < self.next_time:
             order = f"time {time} after {self.next_time}"
             raise self._invalid_yield_error(order, "yield local times that never decrease")

@@ -125,7 +125,6 @@ def _check_file(file: SweepFile, tune: Tune) -> None:
 
 
 def _cases(file: SweepFile) -> Iterator[tuple[str, Settings]]:
-    """Yield the name and the settings of each case, on each graph."""
     stems = [Path(each).stem for each in dict.fromkeys(file.graphs)]
     for graph, case in product(dict.fromkeys(file.graphs or [""]), file.cases or [""]):
         settings = _flatten(file.cases.get(case, {}))

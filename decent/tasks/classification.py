@@ -249,8 +249,7 @@ def _read_fashion_mnist(folder: Path, part: str) -> LabelledSamples:
 
 
 def find_data_file(folder: Path, name: str) -> Path:
-    """Return the path of file `name` in `folder`, compressed or not. Raises TaskError if there is
-    none."""
+    """Return the file `name` in `folder`, compressed or not. Raises TaskError if it is missing."""
     for own in (name, name.replace("-idx", ".idx")):  # as some programs unpack it
         for path in (folder / f"{own}.gz", folder / own, folder / name / own):
             if path.is_file():

@@ -53,7 +53,6 @@ def exchange_s(link: Link, values: float) -> float:
 
 
 def _sending_s(bandwidth_bps: float | None, values: float) -> float:
-    """Return the seconds needed to send `values` 32-bit numbers at this bandwidth."""
     return VALUE_BITS * values / bandwidth_bps if bandwidth_bps else 0.0
 
 

@@ -311,7 +311,6 @@ def random_geometric(n: int, random: Random, radius: float | None = None) -> Ite
 
 
 def _edges_from_adjacency(rows: Iterable[NDArray[np.bool_]]) -> Iterable[Edge]:
-    """Yield the edges (i, j), j > i, of a boolean adjacency matrix that is given row by row."""
     return ((i, j) for i, row in enumerate(rows) for j in np.flatnonzero(row).tolist() if j > i)
 
 

@@ -181,7 +181,6 @@ def to_toml(topology: Topology) -> bytes:
 
 
 def _topology_from_file(file: _TopologyFile) -> Topology:
-    """Return the topology that a file describes."""
     n = _count_workers(file)
     fields: dict[str, Any] = _worker_columns(file.worker) | {"source": file.source}
     if file.relay_mbps is not None:
@@ -354,13 +353,11 @@ def from_networkx(graph: networkx.Graph, latencies: Latencies | None = None) -> 
     tables = compat.upgrade_data("topology", {**graph.graph, "edge": edges})
     tables["edge"] = [_known_attributes(edge, _EdgeTable) for edge in tables["edge"]]
     tables["worker"] = workers
-    return _topology_from_file(
-        validation.convert(_known_attributes(tables, _TopologyFile), _TopologyFile, TopologyError)
-    )
+    known = _known_attributes(tables, _TopologyFile)
+    return _topology_from_file(validation.convert(known, _TopologyFile, TopologyError))
 
 
 def _graph_with_format_version(topology: Topology) -> networkx.Graph:
-    """Convert a topology to a networkx graph, and add the version of the file format."""
     graph = to_networkx(topology)
     graph.graph[compat.KEY] = compat.FORMAT
     return graph

@@ -247,7 +247,6 @@ def _check_lengths(kind: str, count: int, **columns: Sequence[object] | None) ->
 
 
 def _check_rates(edges: Sequence[Edge], rates: Sequence[float]) -> None:
-    """Raise TopologyError for a rate that is negative, not finite, or beyond `LARGEST_RATE`."""
     values = np.asarray(rates, np.float64)
     valid = (values >= 1 / LARGEST_RATE) & (values <= LARGEST_RATE) | (values == 0)
     if not valid.all():
@@ -260,7 +259,6 @@ def _check_rates(edges: Sequence[Edge], rates: Sequence[float]) -> None:
 
 
 def _check_unique_names(topology: Topology) -> None:
-    """Raise TopologyError if two workers have the same name."""
     seen: set[str] = set()
     for name in topology.names or ():
         if name in seen:
@@ -292,7 +290,6 @@ def _check_keys(topology: Topology) -> None:
 
 
 def _check_connected(topology: Topology, pairs: Pairs) -> None:
-    """Raise TopologyError, which lists the separate workers, if the graph is not connected."""
     active = pairs[np.asarray(topology.rates) > 0]
     component = components(topology.n, active)
     separate = [topology.name(i) for i in np.flatnonzero(component).tolist()]

@@ -139,7 +139,6 @@ def _is_connected(n: int, pairs: Pairs, rates: Vector) -> bool:
 
 
 def _sparse_laplacian(n: int, pairs: Pairs, rates: Vector) -> Any:
-    """Return the Laplacian Λ as a scipy.sparse array in CSR form."""
     from scipy.sparse import coo_array
 
     workers = np.arange(n, dtype=np.int32)  # SuperLU needs indices of this type

@@ -103,8 +103,7 @@ class CurveEncryption:
         router.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
 
     def secure_client(self, dealer: zmq.Socket[Any], key: str) -> None:
-        """Let `dealer` connect only to the owner of the public key `key`. Call it before the dealer
-        is connected."""
+        """Before `dealer` connects, restrict it to the owner of the public key `key`."""
         dealer.setsockopt(zmq.CURVE_SERVERKEY, key.encode())
         dealer.setsockopt(zmq.CURVE_PUBLICKEY, self._keys.public.encode())
         dealer.setsockopt(zmq.CURVE_SECRETKEY, self._keys.secret.encode())

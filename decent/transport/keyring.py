@@ -65,9 +65,8 @@ class Keyring(msgspec.Struct):
     def receive(self, handover: Handover) -> None:
         """Take this machine's copy of a newer key, if there is one."""
         with suppress(KeyError, ValueError):
-            key = unseal(
-                handover.copies[self.public], "key", self._secret_shared_with(self.inviter)
-            )
+            secret = self._secret_shared_with(self.inviter)
+            key = unseal(handover.copies[self.public], "key", secret)
             self.key = max(self.key, key or "")
         if self.handover.number < handover.number == self.number:
             self.handover = handover

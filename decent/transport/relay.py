@@ -164,8 +164,7 @@ class ConnectionLimiter:
 
     @contextmanager
     def count(self, host: str) -> Iterator[None]:
-        """Count a connection of `host` during the block. Raises ConnectionError if it is one too
-        many."""
+        """Count a connection of `host` in the block. Raises ConnectionError if too many."""
         if self.hosts[host] >= self._of_one or self.hosts.total() >= self._of_all:
             raise ConnectionError("too many connections")
         self.hosts[host] += 1

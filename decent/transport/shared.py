@@ -96,8 +96,7 @@ class Arena:
         return self._payloads[slot, :size]
 
     def put(self, slot: int, payload: Bytes) -> PayloadLocation:
-        """Copy a payload to a slot, unless it was written there already, and return its
-        location."""
+        """Copy a payload to a slot, unless it is there already, and return its location."""
         if payload.ctypes.data != self._payloads[slot].ctypes.data:
             np.copyto(self.open(slot, payload.nbytes), payload)
         generation = int(self._generations[slot])

@@ -267,8 +267,7 @@ class ZeroMQ:
 
 
 def check_port(address: str) -> str:
-    """Return `address`. Raises ZMQError for a port above 65535, because ZeroMQ would use its lower
-    16 bits."""
+    """Return `address`. Raises ZMQError for a port above 65535, which ZeroMQ would truncate."""
     port = address.rpartition(":")[2]
     if address.startswith("tcp:") and port.isdecimal() and int(port) > PORTS:
         raise zmq.ZMQError(errno.EINVAL, f"there is no port {port}: ports are 1 to {PORTS}")

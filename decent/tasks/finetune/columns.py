@@ -219,7 +219,6 @@ def _is_filled(value: Any) -> bool:
 
 
 def _as_messages(answer: Any) -> list[Any]:
-    """Return an answer as a list of messages."""
     if isinstance(answer, list):
         return answer
     if isinstance(answer, dict):

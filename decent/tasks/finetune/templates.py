@@ -146,7 +146,6 @@ def _with_renamed_tool_calls(message: ChatMessage) -> ChatMessage:
 
 
 def _message_as_dict(message: ChatMessage, source: str) -> dict[str, Any]:
-    """Convert a message to a dict, with its reasoning under the key that the template reads."""
     table = {"role": message.role, "content": message.content, **(message.fields or {})}
     if message.reasoning:
         for name in REASONING:
