@@ -77,7 +77,7 @@ def bounded(worker: Worker) -> None:
         assert len(peer.answers.replies) <= worker.context.limits.window
         assert len(peer.answers.answered) <= chunks
     assert len(reductions._early) <= MAX_EARLY * n
-    assert reductions.tree_neighbours.keys() <= set(range(n))
+    assert worker.peers.in_trees.keys() <= set(range(n))
     assert all({*each.dead} <= set(range(n)) for each in reductions.values())
     assert len(worker.context.stats.skipped) <= 8
 

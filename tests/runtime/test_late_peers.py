@@ -12,7 +12,7 @@ from decent.runtime.communicator.connections import ConnectionEvent, Connections
 from decent.runtime.shared.endpoints import Endpoint, Endpoints
 from decent.topology import family
 from decent.worker import Limits
-from decent.worker.peers.peer import Peer
+from decent.worker.peers.peer import Peer, Peers
 
 from . import nodes
 
@@ -26,8 +26,8 @@ def test_a_connected_peer_is_kept_although_it_was_reported() -> None:
     )
     endpoints = Mock(find=lambda peer: Endpoint(gone="it was not started"))
     connections = Connections(spec, Mock(), endpoints, Endpoint("tcp://127.0.0.1:5555"))
-    peers = {1: Peer(1, 0.0), 2: Peer(2, 0.0, epoch=0, state="alive", linked_s=5.0)}
-    worker = Mock(peers=peers, reductions=Mock(tree_neighbours={}), context=Mock(now_s=5.0))
+    peers = Peers({1: Peer(1, 0.0), 2: Peer(2, 0.0, epoch=0, state="alive", linked_s=5.0)})
+    worker = Mock(peers=peers, context=Mock(now_s=5.0))
     worker.overlay = None
     assert connections.check(worker, 5.0) == [ConnectionEvent(1, "gone", "it was not started")]
 

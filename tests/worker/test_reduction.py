@@ -26,7 +26,7 @@ from decent.testing import (
 )
 from decent.topology import Link, Topology, family
 from decent.worker import Packet, Worker
-from decent.worker.means.reduction import spanning_tree, spanning_trees
+from decent.worker.means.trees import spanning_tree, spanning_trees
 from decent.worker.wire import messages as m
 
 from .common import examples

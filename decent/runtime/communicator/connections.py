@@ -135,7 +135,7 @@ class Connections:
             lacks_greeting = is_eager and peer.state != "dead" and not peer.is_handshake_complete
             if self._search_if_silent(worker, peer, now_s, passed_s) or lacks_greeting:
                 self._findings.append(ConnectionEvent(peer.id, "connected"))
-        for peer in worker.reductions.tree_neighbours.values():
+        for peer in worker.peers.in_trees.values():
             self._search_if_silent(worker, peer, now_s, passed_s)
         return self._findings
 

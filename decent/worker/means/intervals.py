@@ -16,7 +16,9 @@ before it contributes them.
 
 With the codec `int8`, values are sent in 16 bits. If a mean is not done when the next one is due,
 the links are too slow for that. Then workers send the difference to the latest mean of the same
-part, in 8 bits, if all of them have that mean. The final merge is sent as such differences too.
+part, in 8 bits, if all of them have that mean. The final merge is sent as such differences too,
+to the last mean that no living worker has missed. That mean cannot replace the merge, because the
+steps made since then would be lost.
 
 Parts are numbered through the run. A worker leaves out those that begin before it has joined or
 after its training ends; the others continue without it. They also do while it is silent.
@@ -309,9 +311,8 @@ class PeriodicAveraging(AllReduceRounds):
         if reduction.round not in self._open:
             return
         number = reduction.round - FIRST_MEAN
-        if reduction.has_zero_total_weight or not self._is_safely_finite(
-            mean
-        ):  # all workers have it, and skip it
+        # All workers have the same mean, so all skip it.
+        if reduction.has_zero_total_weight or not self._is_safely_finite(mean):
             self.context.trace("fault", what="mean not usable", number=number // self.parts)
             del self._open[reduction.round]
             self._begin_next_all_reduce()
@@ -365,7 +366,7 @@ class PeriodicAveraging(AllReduceRounds):
         if not slots.system.at_means:
             moved = slots.add(chunk, time, mean - ours, 2 * slots.system.mix)
         else:
-            if verdict.plain or me in verdict.outdated or reduction.is_behind:
+            if verdict.plain or me in verdict.outdated or reduction.contribution.is_behind:
                 # The outer steps begin again at the mean.
                 slots.overwrite(chunk, time, ANCHOR, mean)
                 slots.overwrite(chunk, time, MOMENTUM, np.zeros_like(mean))

@@ -125,6 +125,3 @@ class Meetings(AllReduceRounds):
             reduction.closed = True
         elif not reduction.closed:
             super()._exclude(reduction, dead)
-
-    def _check_result(self, reduction: TreeAllReduce) -> None:
-        """Do nothing: the result is read when a script needs it."""

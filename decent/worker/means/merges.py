@@ -10,12 +10,13 @@ from them. So no return costs what was finished.
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Any, Protocol
 
+from decent.errors import ModelError, NoOtherWorker
 from decent.worker.means.meetings import Meetings
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.means.reductions import AllReduceRounds
+from decent.worker.means.trees import TreePositions
 from decent.worker.peers.peer import Peer
 from decent.worker.peers.staleness import FEW
 from decent.worker.slots import Array
@@ -84,6 +85,10 @@ class FinalAllReduces(AllReduceRounds):
     meetings: Meetings
     prepare: Callable[[TreeAllReduce], None]
     """is called once for the final merge, when all other averaging has finished"""
+    freeze: Callable[[], object]
+    """is called when the final merge starts to use the parameters"""
+    returned: bool = False
+    """this worker has restarted. If its peers have merged without it, it has nothing to do"""
     spare: Array | None = None
     """memory of the model's size that the driver lends to a meeting or to the final merge"""
     searches_until_s: float = -math.inf
@@ -94,6 +99,20 @@ class FinalAllReduces(AllReduceRounds):
     _is_too_late: bool = False  # all others have closed without this worker
     _finished: set[int] = field(default_factory=set)  # workers that have closed without this one
     _epochs: dict[int, int] = field(default_factory=dict)  # of the members, when the merge began
+    _reported: set[int] = field(default_factory=set)  # rounds whose result is in the trace
+
+    @property
+    def started(self) -> bool:
+        """Whether this worker has frozen its input to any all-reduce."""
+        return any(reduction.started for reduction in self.values())
+
+    @property
+    def complete(self) -> bool:
+        """Whether at least one all-reduce has begun here, and all have their results.
+
+        No peer ends normally before that.
+        """
+        return bool(self) and all(reduction.result is not None for reduction in self.values())
 
     def join(self, round: int, vector: Array, weight: float) -> TreeAllReduce:
         """Contribute `vector` with `weight` to the final model merge or a later all-reduce."""
@@ -106,7 +125,10 @@ class FinalAllReduces(AllReduceRounds):
     def _prepare(self, reduction: TreeAllReduce) -> None:
         reduction.revision = self._revision
         reduction.is_of_models = reduction.round == 0
-        reduction.may_close = partial(self._may_close, reduction)
+
+    def on_started(self, reduction: TreeAllReduce) -> None:
+        if reduction.round == 0:
+            self.freeze()
 
     # workers that are lost, and return
 
@@ -130,7 +152,7 @@ class FinalAllReduces(AllReduceRounds):
             return set()
         return {*filter(self.peers.is_there, {*reduction.dead} - self._unavailable_workers())}
 
-    def _may_close(self, reduction: TreeAllReduce) -> bool:
+    def may_close(self, reduction: TreeAllReduce) -> bool:
         """Return whether to close, or to wait a while for returned workers to end their steps."""
         now_s = self.context.now_s
         if not self._returned_to(reduction) or reduction.has_only_stale_models:
@@ -145,12 +167,12 @@ class FinalAllReduces(AllReduceRounds):
             if reduction.result is not None:
                 reports = self.meetings.progress.reports
                 returned = {k for k in returned if k not in reports or reports[k].ended}
-                is_due = reduction.parent is None and reduction.is_done_below
+                is_due = reduction.attempt.trees.parent is None and reduction.attempt.is_done_below
             else:
                 is_behind = self.context.is_peer_behind
                 returned = {k for k in returned & self.peers.keys() if not is_behind(k)}
                 is_worse = self._has_rival or self._is_group_behind(reduction)
-                is_due = reduction.offered > 0 and (is_worse or not reduction.has_means)
+                is_due = reduction.offered > 0 and (is_worse or not reduction.chunks.have)
             if returned and is_due:
                 self.context.trace("fault", what="merging again with", back=sorted(returned))
                 self._revise(self._revision + 1)
@@ -214,13 +236,60 @@ class FinalAllReduces(AllReduceRounds):
             self._fail_excluded()
         super().exclude(self._finished)
 
+    # results
+
     def _check_result(self, reduction: TreeAllReduce) -> None:
-        super()._check_result(reduction)
+        self._report_result(reduction)
         if reduction.round == 0 and reduction.result is not None:
             self.context.stats.unreached = self.peers.unreached(reduction.dead)
             self._count_lost_steps(reduction)
         elif reduction.round == 0:
             self.context.stats.unreached = []
+
+    def _report_result(self, reduction: TreeAllReduce) -> None:
+        """Report a new result, or stop this worker if the merge has none."""
+        if reduction.has_zero_total_weight:
+            if reduction.closed and self.returned and not reduction.offered:
+                problem = "came when the training had ended, and has lost all who had the model"
+                self.context.fail(NoOtherWorker(f"worker {self.context.me} {problem}"))
+            elif reduction.closed:  # now all workers know it
+                message = "every worker has the weight 0 in the merge"
+                self.context.fail(ModelError(message, remedy="give at least one a weight above 0"))
+            return
+        if reduction.result is None or reduction.round in self._reported:
+            return
+        self._reported.add(reduction.round)
+        among = reduction.among
+        self.context.trace("merge", round=reduction.round, among=list(among))
+        if reduction.round != 0:
+            return
+        stats = self.context.stats
+        self._count_outliers(reduction)
+        stats.outdated = [*reduction.verdict.outdated]
+        stats.weightless = [*filter(reduction.verdict.leaves_out, among)]
+        if stats.left_out.get(str(self.context.me)) and not reduction.offered:
+            stats.weightless.append(self.context.me)
+        givers = tuple(sorted({*among, *reduction.chunks.lost_workers}))
+        rounded = reduction.contribution.rounded
+        instrument = self.context.instrument
+        instrument.on_merge(reduction.vector, rounded, reduction.result, reduction.weight, givers)
+        self._fail_if_merged_alone(among)
+
+    def _fail_if_merged_alone(self, among: tuple[int, ...]) -> None:
+        """Stop this worker with an error if no other worker took part in its final merge.
+
+        The others may have merged without it. That is impossible if all are known to have ended.
+        """
+        me = self.context.me
+        n = self.topology.n
+        have_ended = sum(peer.gone for peer in self.peers.values())
+        if members := self.peers.members:
+            n = 1 + len(members.others)
+            have_ended = len(members.having(m.Health.GONE))
+        if among == (me,) and have_ended < n - 1 and not self.context.limits.alone:
+            problem = f"worker {me} of {n} has no other worker to merge with: it hears from none"
+            remedy = "To let a worker end alone, set merge.alone = true"
+            self.context.fail(NoOtherWorker(f"{problem}. {remedy}"))
 
     def _count_lost_steps(self, merge: TreeAllReduce) -> None:
         """Note the steps that this worker has heard of, and that nobody has made up for."""
@@ -272,7 +341,7 @@ class FinalAllReduces(AllReduceRounds):
         if merge is not None and (merge.vector is spare or merge.result is not None):
             return
         user = self.meetings.present or merge
-        if spare is not None and user is not None and not user.uses(spare):
+        if spare is not None and user is not None and user.chunks.memory is not spare:
             self.vacate(spare, keeps_result=True)
             user.move_to(spare)
 
@@ -282,7 +351,7 @@ class FinalAllReduces(AllReduceRounds):
         A closed meeting, which no peer needs any more, is dropped unless the worker `keeps_result`.
         """
         for reduction in [*self.meetings.values(), *self.values()]:
-            if not reduction.uses(memory):
+            if reduction.chunks.memory is not memory:
                 continue
             if reduction.round in self.meetings and reduction.closed and not keeps_result:
                 self.meetings.forget(reduction.round)
@@ -305,17 +374,21 @@ class FinalAllReduces(AllReduceRounds):
         if not self._is_averaging:
             super().send_heartbeats()
             if all(reduction.closed for reduction in self.values()):
-                self.tree_neighbours.clear()
+                self.peers.in_trees.clear()
 
     def _forget_old_tree_neighbours(self) -> None:
         """Stop expecting heartbeats from peers that are in none of the open all-reduces.
 
         They send no heartbeats any more, and would be declared dead.
         """
-        reductions = [*self.values(), *self.means.trees(), *self.meetings.values()]
-        present = {peer for each in reductions if not each.closed for peer in each.peers()}
-        for peer in self.tree_neighbours.keys() - present:
-            del self.tree_neighbours[peer]
+        present = {peer for trees in self.open_trees() for peer in trees.peers()}
+        for peer in self.peers.in_trees.keys() - present:
+            del self.peers.in_trees[peer]
+
+    def open_trees(self) -> list[TreePositions]:
+        """Return this worker's positions in all open means, also those during the run."""
+        reductions = [*self.means.trees(), *self.meetings.values(), *self.values()]
+        return [each.attempt.trees for each in reductions if not each.closed]
 
     def exclude(self, dead: set[int]) -> None:
         self.means.exclude(dead)

@@ -1,19 +1,20 @@
 """All reductions that one worker takes part in, and the peers that it has to watch for them.
 
-A `TreeAllReduce` handles one mean, on one tree after another. This module connects several of them,
-by round, with what the worker knows about its peers: which are dead, which are next to it in a tree
-without being neighbours, and which have started a mean before it.
+A `TreeAllReduce` handles one mean. This module connects several of them, by round, with what the
+worker knows about its peers: which are dead, which are next to it in a tree without being
+neighbours, and which have started a mean before it.
 """
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from decent.errors import DeclaredDead, ModelError, NoOtherWorker
+from decent.errors import DeclaredDead, ModelError
 from decent.worker.codes.mean_chunks import MeanEncoding
 from decent.worker.context import Context
 from decent.worker.flow import ChunkStream
-from decent.worker.means.reduction import Graph, TreeAllReduce
+from decent.worker.means.reduction import TreeAllReduce
+from decent.worker.means.trees import Graph
 from decent.worker.peers.peer import Peer, Peers
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
@@ -29,35 +30,13 @@ SLOWER_S = 0.02
 
 @dataclass(eq=False)
 class AllReduceRounds(dict[int, TreeAllReduce]):
-    """One worker's all-reduce operations, by round number. `peers` are its neighbours.
-
-    `freeze` is called when the final merge starts to use the parameters.
-    """
+    """One worker's all-reduce operations, by round number. `peers` are its neighbours."""
 
     context: Context
     topology: Graph
     peers: Peers
-    freeze: Callable[[], object]
-    returned: bool = False
-    """this worker has restarted. If its peers have merged without it, it has nothing to do"""
-    tree_neighbours: dict[int, Peer] = field(default_factory=dict)
-    """peers next to this worker in a tree that are not its neighbours in the topology"""
     _early: dict[tuple[int, int], m.ReduceMessage] = field(default_factory=dict)
     """messages about means that this worker has not begun, by sender and round"""
-    _reported: set[int] = field(default_factory=set)  # rounds whose result is in the trace
-
-    @property
-    def started(self) -> bool:
-        """Whether this worker has frozen its input to any all-reduce."""
-        return any(reduction.started for reduction in self.values())
-
-    @property
-    def complete(self) -> bool:
-        """Whether at least one all-reduce has begun here, and all have their results.
-
-        No peer ends normally before that.
-        """
-        return bool(self) and all(reduction.result is not None for reduction in self.values())
 
     def begin(
         self,
@@ -76,20 +55,9 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
         if not 0 <= weight <= MAX_WEIGHT:
             allowed = f"a number from 0 to {MAX_WEIGHT:g}"
             raise ModelError(f"a worker's weight in a merge must be {allowed}, not {weight}")
-        reduction = TreeAllReduce(
-            self.context,
-            self.topology,
-            round,
-            vector,
-            weight,
-            stream=self._stream,
-            dead=tuple(sorted(self._absent_workers() - {self.context.me})),
-            freeze=self.freeze if round == 0 else lambda: None,
-            first_tree=first_tree,
-            encoding=encoding or MeanEncoding(),
-            report=report,
-            slow_edges=self._slow_edges,
-        )
+        dead = tuple(sorted(self._absent_workers() - {self.context.me}))
+        encoding = encoding or MeanEncoding()
+        reduction = TreeAllReduce(self, round, vector, weight, dead, first_tree, encoding, report)
         self[round] = reduction
         self._prepare(reduction)
         self._watch_tree(reduction)
@@ -101,7 +69,13 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
     def _prepare(self, reduction: TreeAllReduce) -> None:
         """Set further options of a new all-reduce."""
 
-    def _slow_edges(self) -> Iterator[m.Pair]:
+    def on_started(self, reduction: TreeAllReduce) -> None:
+        """Note that the contribution to an all-reduce must not change any more."""
+
+    def may_close(self, reduction: TreeAllReduce) -> bool:
+        return True
+
+    def slow_edges(self) -> Iterator[m.Pair]:
         """Yield the edges on which chunks or small messages take far longer than on another."""
         me = self.context.me
         peers = [peer for peer in self.peers.values() if peer.is_connected]
@@ -138,7 +112,7 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
 
     def receive(self, message: m.ReduceMessage, payload: Array | None) -> None:
         """Pass a message to the all-reduce of its round, or buffer it if that has not begun."""
-        peer = self.peers.get(message.src) or self.tree_neighbours.get(message.src)
+        peer = self.peers.get(message.src) or self.peers.in_trees.get(message.src)
         if peer is not None and peer.has_sent_hello and peer.mark_alive(self.context.now_s):
             self.context.trace("heard again", peer=peer.id)
         reduction = self.get(message.round)
@@ -151,9 +125,9 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
         if not excluded:  # an excluded worker cannot exclude others
             self._exclude(reduction, set(message.dead))
         if reduction.dead != message.dead:
-            reduction.send_dead_workers(message.src)
+            reduction.send(message.src, m.DeadWorkers)
         else:
-            reduction.receive(message, payload)
+            reduction.attempt.receive(message, payload)
             self._check_result(reduction)
 
     def exclude(self, dead: set[int]) -> None:
@@ -186,10 +160,10 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
         problem = "did not answer for so long that its peers merged without it"
         self.context.fail(DeclaredDead(f"worker {self.context.me} {problem}"))
 
-    def _stream(self, peer: int) -> ChunkStream:
+    def stream(self, peer: int) -> ChunkStream:
         if self.peers.members is not None:
             self.peers.add(peer, self.context.now_s)
-        stream = (self.peers.get(peer) or self.tree_neighbours[peer]).stream(self.context)
+        stream = (self.peers.get(peer) or self.peers.in_trees[peer]).stream(self.context)
         stream.has_receipts = True
         return stream
 
@@ -198,38 +172,14 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
         if self.peers.members is not None:  # then they become peers (see `overlay`)
             return
         now_s = self.context.now_s
-        for peer in reduction.peers():
+        for peer in reduction.attempt.trees.peers():
             if peer not in self.peers:
-                self.tree_neighbours[peer] = Peer(
+                self.peers.in_trees[peer] = Peer(
                     peer, now_s, epoch=0, heard_s=now_s, linked_s=now_s, state="alive"
                 )
 
     def _check_result(self, reduction: TreeAllReduce) -> None:
-        """Report a new result, or stop this worker if the merge has none."""
-        if reduction.has_zero_total_weight:
-            if reduction.closed and self.returned and not reduction.offered:
-                problem = "came when the training had ended, and has lost all who had the model"
-                self.context.fail(NoOtherWorker(f"worker {self.context.me} {problem}"))
-            elif reduction.closed:  # now all workers know it
-                message = "every worker has the weight 0 in the merge"
-                self.context.fail(ModelError(message, remedy="give at least one a weight above 0"))
-            return
-        if reduction.result is None or reduction.round in self._reported:
-            return
-        self._reported.add(reduction.round)
-        among = reduction.among
-        self.context.trace("merge", round=reduction.round, among=list(among))
-        if reduction.round == 0:
-            self._count_outliers(reduction)
-            self.context.stats.outdated = [*reduction.verdict.outdated]
-            self.context.stats.weightless = [*filter(reduction.verdict.leaves_out, among)]
-            if self.context.stats.left_out.get(str(self.context.me)) and not reduction.offered:
-                self.context.stats.weightless.append(self.context.me)
-            own = reduction.vector
-            instrument = self.context.instrument
-            givers = tuple(sorted({*among, *reduction.in_kept_chunks}))
-            instrument.on_merge(own, reduction.rounded, reduction.result, reduction.weight, givers)
-            self._fail_if_merged_alone(among)
+        """Use the result, if there is one now. By default it is read when it is needed."""
 
     def _count_outliers(self, reduction: TreeAllReduce) -> None:
         """Count the outlier workers of an all-reduce in the statistics."""
@@ -237,19 +187,3 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
         for worker in (*verdict.dropped, *verdict.suspect):
             if worker < self.topology.n:
                 self.context.count_outlier_update(worker, left_out=worker in verdict.dropped)
-
-    def _fail_if_merged_alone(self, among: tuple[int, ...]) -> None:
-        """Stop this worker with an error if no other worker took part in its final merge.
-
-        The others may have merged without it. That is impossible if all are known to have ended.
-        """
-        me = self.context.me
-        n = self.topology.n
-        have_ended = sum(peer.gone for peer in self.peers.values())
-        if members := self.peers.members:
-            n = 1 + len(members.others)
-            have_ended = len(members.having(m.Health.GONE))
-        if among == (me,) and have_ended < n - 1 and not self.context.limits.alone:
-            problem = f"worker {me} of {n} has no other worker to merge with: it hears from none"
-            remedy = "To let a worker end alone, set merge.alone = true"
-            self.context.fail(NoOtherWorker(f"{problem}. {remedy}"))

@@ -68,8 +68,6 @@ class AveragingMethod(ABC):
             parts.context,
             parts.graph,
             parts.peers,
-            lambda: None,
-            tree_neighbours=parts.peers.in_trees,
             parameters=slots.array[0],
             progress=parts.progress,
             weight=self.weight,
@@ -79,11 +77,10 @@ class AveragingMethod(ABC):
             parts.context,
             parts.graph,
             parts.peers,
-            slots.settle_momentum if parts.settings.merges_at_rest else slots.freeze,
+            freeze=slots.settle_momentum if parts.settings.merges_at_rest else slots.freeze,
             means=means,
             meetings=self.meetings,
             prepare=self.prepare_merge,
-            tree_neighbours=parts.peers.in_trees,
         )
 
     # the model
@@ -133,7 +130,7 @@ class AveragingMethod(ABC):
     def progress_of_mean(self) -> tuple[float, float]:
         """Return how much has arrived of a mean that training waits for, and the time left."""
         means = [*self.meetings.values(), *self.reductions.values()]
-        return max((each.progress() for each in means), default=(0.0, 0.0))
+        return max((each.attempt.progress() for each in means), default=(0.0, 0.0))
 
     # time
 
@@ -190,8 +187,7 @@ class AveragingMethod(ABC):
         return self.exchanges.open
 
     def peers_in_means(self) -> set[int]:
-        trees = [*self.means.trees(), *self.meetings.values(), *self.reductions.values()]
-        return {peer for each in trees if not each.closed for peer in each.all_peers()}
+        return {peer for trees in self.reductions.open_trees() for peer in trees.all_peers()}
 
     def on_edge_added(self, peer: Peer) -> None:
         self.context.trace("edge added", peer=peer.id)

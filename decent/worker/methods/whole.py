@@ -38,8 +38,6 @@ class WholeModels(AveragingMethod):
             context,
             parts.graph,
             parts.peers,
-            slots.freeze,
-            tree_neighbours=parts.peers.in_trees,
             codec=parts.settings.codec,
             slots=slots,
             batch_share=lambda: parts.progress.batch_share,

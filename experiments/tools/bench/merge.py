@@ -19,7 +19,7 @@ from decent.schedule import Never
 from decent.simulation.cluster import Cluster, Pace
 from decent.topology import Link, Topology, family
 from decent.worker import Limits, RunSettings, Worker
-from decent.worker.means.reduction import spanning_tree
+from decent.worker.means.trees import spanning_tree
 
 Figures = dict[str, Any]
 CHUNK = 32_768
