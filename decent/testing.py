@@ -214,7 +214,7 @@ def occupy(worker: int, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
     """Return a fault in which a worker's optimizer locks the parameters for `for_s` seconds."""
 
     def toggle_fault(cluster: Cluster, on: bool) -> None:
-        guard = cluster.workers[worker].deferred.guard
+        guard = cluster.workers[worker].context.deferred.guard
         assert isinstance(guard, Guard)
         guard.busy = on
 

@@ -254,9 +254,9 @@ class Cluster:
         worker = self.workers[me]
         worker.rejoin(saved[-1] if saved else None, self.now_s)
         for other in (self.workers[each] for each in self.alive if each != me):
-            if worker.overlay and other.overlay:  # as their launchers would
-                worker.overlay.introduce(other.me)
-                other.overlay.introduce(me)
+            if worker.membership.overlay and other.membership.overlay:  # as their launchers would
+                worker.membership.overlay.introduce(other.me)
+                other.membership.overlay.introduce(me)
         self._start_worker(worker)
 
     def _replace_worker(self, me: int, epoch: int, lines: int | None = None) -> None:
@@ -332,7 +332,7 @@ class Cluster:
         except ParametersLocked:  # the previous step has not finished
             self.at(self.now_s + RETRY_S, lambda: self._act_if_alive(worker, self._take_step))
             return
-        with worker.measured_step():
+        with worker.context.instrument.measured_step():
             self.learner(worker)
         worker.advance(worker.context.clock.steps + 1, self.now_s)
         self._waiting.add(worker)

@@ -85,7 +85,7 @@ def lose_many(n: int, share: float = 0.3) -> dict[str, Any]:
 
 
 def _graph(cluster: Cluster) -> nx.Graph:
-    edges = {me: cluster.workers[me].method.edges() for me in cluster.alive}
+    edges = {me: cluster.workers[me].method.events.edges() for me in cluster.alive}
     graph = nx.empty_graph(edges)
     graph.add_edges_from((i, j) for i in edges for j in edges[i] if i in edges.get(j, ()))
     return graph
@@ -93,7 +93,7 @@ def _graph(cluster: Cluster) -> nx.Graph:
 
 def _has_healed(cluster: Cluster) -> bool:
     """Return whether gossip connects all survivors, and none has an edge to a dead worker."""
-    edges = {peer for me in cluster.alive for peer in cluster.workers[me].method.edges()}
+    edges = {peer for me in cluster.alive for peer in cluster.workers[me].method.events.edges()}
     return edges.isdisjoint(cluster.down) and nx.is_connected(_graph(cluster))
 
 

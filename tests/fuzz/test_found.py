@@ -25,7 +25,7 @@ def worker(dtype: str = "f8", met: bool = True) -> tuple[Worker, list[dict[str, 
     )  # fmt: skip
     made.start(0.0)
     for src in (0, 2) if met else ():
-        hello = m.Hello(src, 1, 3, made.identity, answer=False, asked_s=0.0, to_epoch=0)
+        hello = m.Hello(src, 1, 3, made.membership.identity, answer=False, asked_s=0.0, to_epoch=0)
         made.receive(Packet(hello), 0.0)
     made.outbox.clear()
     return made, trace

@@ -67,7 +67,7 @@ def run(topology: Any, **options: Any) -> Cluster:
 
 def bounded(worker: Worker) -> None:
     """Check that what the worker stores about its peers is bounded."""
-    n, chunks = worker.topology.n, worker.slots.chunks
+    n, chunks = worker.method.parts.topology.n, worker.slots.chunks
     reductions, exchanges = worker.reductions, worker.exchanges
     assert len(exchanges.open) <= worker.context.limits.max_open
     agreed = exchanges.mixing._agreed
@@ -177,7 +177,7 @@ def test_honest_workers_continue_next_to_a_liar_and_keep_their_sum(
     )  # fmt: skip
     kinds = [kind for kind in KINDS if kind not in (m.Gone, *WAVES)] + [*EXCHANGES] * 3
     lies(c, packets(1_000), UNTIL_S, tally, True, kinds)
-    c.at(UNTIL_S, lambda: [setattr(worker, "finished", True) for worker in c.workers.values()])
+    c.at(UNTIL_S, lambda: [setattr(w.run_progress, "ended", True) for w in c.workers.values()])
     c.run(1.5 * UNTIL_S)
     assert c.down == {}
     c.close()
@@ -248,7 +248,7 @@ def test_a_damaged_chunk_of_a_gossip_merge_is_never_accepted() -> None:
         COMPLETE, PlainGossip(), Poisson(), initial=np.ones((5, 600), "f4"), learner=dither,
         limits=replace(LIMITS, chunk=600), codec=codecs.get("sign"), steps=3, merge=False,
     ).run(10)  # fmt: skip
-    encoding, span = c.workers[0].meetings.encoding(), slice(0, 600)
+    encoding, span = c.workers[0].method.meetings.encoding(), slice(0, 600)
     rounded = encoding.encode(c.workers[0].slots.array[0], span, 0)
     assert rounded is not None
     random = Random(mutations.seed())
@@ -280,7 +280,7 @@ def test_memory_does_not_grow(stage: str, schedule: Any) -> None:
     now_s = 0.0
     if stage != "not met":
         for liar in liars:
-            worker.receive(liar.sign(m.Hello, **GREETING, identity=worker.identity), 0.0)
+            worker.receive(liar.sign(m.Hello, **GREETING, identity=worker.membership.identity), 0.0)
     if stage == "merging":
         worker.reduce(0, worker.slots.array[0], 1.0, now_s)
 

@@ -36,7 +36,7 @@ def acquainted(values: int, dynamics: Any = None, limits: Limits = LIMITS, **giv
     settings = RunSettings(limits=limits)
     worker = Worker(0, RING, dynamics, Never(), state, settings, Driver(**given))
     worker.start(0.0)
-    hello = m.Hello(1, 0, 0, worker.identity, answer=False, asked_s=0.0, to_epoch=0)
+    hello = m.Hello(1, 0, 0, worker.membership.identity, answer=False, asked_s=0.0, to_epoch=0)
     worker.receive(Packet(hello), 0.0)
     worker.outbox.clear()
     return worker
@@ -134,10 +134,10 @@ def test_drift_that_had_to_wait_is_caught_up(dynamics: Any) -> None:
     before, guard.busy = worker.slots.array.copy(), True
     worker.context.now_s = 500.0
     drift.poll()
-    assert worker.deferred.waiting
+    assert worker.context.deferred.waiting
     np.testing.assert_array_equal(worker.slots.array, before)
     guard.busy = False
     worker.context.now_s = 501.0
-    worker.deferred.poll(501.0)
+    worker.context.deferred.poll(501.0)
     assert (worker.slots.array != before).all(axis=1).any()
     assert worker.slots._times == [501.0] * 4

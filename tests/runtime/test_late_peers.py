@@ -28,7 +28,7 @@ def test_a_connected_peer_is_kept_although_it_was_reported() -> None:
     connections = Connections(spec, Mock(), endpoints, Endpoint("tcp://127.0.0.1:5555"))
     peers = Peers({1: Peer(1, 0.0), 2: Peer(2, 0.0, epoch=0, state="alive", linked_s=5.0)})
     worker = Mock(peers=peers, context=Mock(now_s=5.0))
-    worker.overlay = None
+    worker.membership.overlay = None
     assert connections.check(worker, 5.0) == [ConnectionEvent(1, "gone", "it was not started")]
 
 

@@ -301,7 +301,9 @@ class World:
             if not worker.joining:
                 model = worker.slots.array[0] if life.result is None else life.result
                 if self.story.method == "all" and life.result is None:  # without unsent changes
-                    model = np.concatenate([values for _, values in worker.common_pieces()])
+                    model = np.concatenate(
+                        [values for _, values in worker.method.mean_model.pieces()]
+                    )
                 held = float(model.mean(dtype=float)) / STEP
                 # While the default catches up, `held` includes changes that it has yet to send.
                 if not (self.story.method == "all" and worker.means.replica.catches_up):
@@ -385,7 +387,9 @@ class World:
 
     @property
     def _has_begun_to_merge(self) -> bool:
-        return any(each.reductions or each.meetings for each in self.cluster.workers.values())
+        return any(
+            each.reductions or each.method.meetings for each in self.cluster.workers.values()
+        )
 
     def _plan(self, events: list[Event], from_s: float = 0.0) -> None:
         for event in (outage for each in events for outage in each.outages()):

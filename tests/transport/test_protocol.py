@@ -26,7 +26,7 @@ def test_a_peer_written_from_the_documentation_works() -> None:
     settings = RunSettings(run="r", limits=limits)
     worker = Worker(0, family("ring", 2), PlainGossip(), Never(), ours[None].copy(), settings)
     sockets = ZeroMQ("r/0/0", "tcp://127.0.0.1:*", frames.HEADER_BYTES)
-    peer = scope["Peer"](sockets.address, "r", theirs, worker.identity)
+    peer = scope["Peer"](sockets.address, "r", theirs, worker.membership.identity)
     thread = Thread(target=peer.take_part, daemon=True)
     thread.start()
     end_s, merge = time.perf_counter() + PATIENCE_S, None

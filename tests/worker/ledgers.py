@@ -8,7 +8,7 @@ from decent.dynamics import Acid, Dadao, PlainGossip
 from decent.schedule import stream
 from decent.testing import Cluster
 from decent.topology import family
-from decent.worker import Worker
+from decent.worker import Ledger, Worker
 from decent.worker.ledger.entries import Entry, decoded
 
 LINE = family("line", 3, rate=1.0)
@@ -34,6 +34,7 @@ def as_written(ledgers: Ledgers) -> Ledgers:
 def balance_every(c: Cluster, steps: int) -> None:
     """Write a balance after every `steps` steps, so that short runs have several."""
     for worker in c.workers.values():
-        assert worker.ledger is not None
-        worker.ledger.every = steps
-        worker.ledger.due_step = steps
+        ledger = worker.context.instrument
+        assert isinstance(ledger, Ledger)
+        ledger.every = steps
+        ledger.due_step = steps

@@ -20,7 +20,7 @@ POLL_S = 0.2
 def graph_of(c: Cluster) -> nx.Graph:
     """Return the edges of gossip that both of their living ends have."""
     graph = nx.empty_graph(c.alive)
-    edges = {me: c.workers[me].method.edges() for me in c.alive}
+    edges = {me: c.workers[me].method.events.edges() for me in c.alive}
     graph.add_edges_from((i, j) for i in edges for j in edges[i] if i in edges.get(j, ()))
     return graph
 
@@ -86,7 +86,7 @@ class Scripts:
         ):
             yield POLL_S
         self._exchange(worker, chooser)
-        chooser.divide(PartSizes.of_samples(batch, 1, worker.topology.n), c.now_s)
+        chooser.divide(PartSizes.of_samples(batch, 1, worker.method.parts.topology.n), c.now_s)
         for step in range(steps):
             self._exchange(worker, chooser, tells=chooser.share_at(step) > 0)
             while chooser.must_wait(c.now_s):
@@ -105,7 +105,7 @@ class Scripts:
         if self._saves and chooser.share_at(steps - 1):
             self._exchange(worker, chooser)
             worker.meet(c.now_s)
-            while not worker.synchronised_step:
+            while not worker.method.mean_model.step:
                 yield max(POLL_S, whole_s / 30)
         chooser.end()
         self._exchange(worker, chooser)

@@ -60,7 +60,7 @@ def test_any_system_balances_at_any_end(
     c.at(TALK_S, lambda: quiet(c))
     c.run(stop_s)
     for worker in c.workers.values():  # none is closed in the middle of a step
-        worker.deferred.guard.busy = False
+        worker.context.deferred.guard.busy = False
     c.close()
     report = checked(ledgers)
     assert report.closed == list(c.workers)

@@ -75,7 +75,7 @@ def test_no_more_is_sent_than_the_rate_allows_at_any_time(
     c.run(30.0)
     network.check(rate)
     for worker in c.workers.values():
-        worker.finished = True
+        worker.run_progress.ended = True
     c.run(2_000.0, until=at_rest)
     assert at_rest(c)
     network.check(rate)

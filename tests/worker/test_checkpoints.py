@@ -42,7 +42,7 @@ def stride(seed: int, me: int, step: int, values: int) -> Array:
 
 def quiet(c: Cluster) -> None:
     for worker in c.workers.values():
-        worker.finished = True
+        worker.run_progress.ended = True
 
 
 def to_rest(c: Cluster) -> Cluster:

@@ -49,7 +49,7 @@ def cases(draw: st.DrawFn, system: System) -> Case:
 def quiet(c: Cluster) -> None:
     """Let no worker start a further exchange."""
     for worker in c.workers.values():
-        worker.finished = True
+        worker.run_progress.ended = True
 
 
 def run_to_rest(c: Cluster, window: int) -> None:

@@ -41,7 +41,7 @@ def test_an_optimizer_step_of_20_s_kills_no_peer(dynamics: Any, codec: str) -> N
     )  # fmt: skip
     c.run(24.9)
     one = c.workers[1]
-    assert one.deferred.waiting
+    assert one.context.deferred.waiting
     assert all(peer.state == "alive" for each in c.workers.values() for peer in each.peers.values())
     answered = one.context.stats.answered
     c.run(300.0)
@@ -75,10 +75,10 @@ def test_the_sum_is_conserved_with_busy_workers(spans: list[tuple[int, float, fl
     before = c.total()
     c.run(11.0)
     for worker in c.workers.values():
-        worker.finished = True
+        worker.run_progress.ended = True
     c.run(15.0)
     assert not any(
-        worker.deferred.waiting or worker.exchanges.open for worker in c.workers.values()
+        worker.context.deferred.waiting or worker.exchanges.open for worker in c.workers.values()
     )
     np.testing.assert_allclose(c.total().sum(axis=0), before.sum(axis=0), atol=1e-12)
 
@@ -101,7 +101,7 @@ class GuardCheck(Instrument):
 @pytest.mark.parametrize("near", [False, True])
 def test_every_change_is_made_inside_the_guard(near: bool) -> None:
     c = cluster(RING, Acid(), Poisson(), 9, steps=8, learner=learner(1), limits=LIMITS, near=near)
-    instruments = [GuardCheck(worker.deferred.guard) for worker in c.workers.values()]  # type: ignore[arg-type]
+    instruments = [GuardCheck(worker.context.deferred.guard) for worker in c.workers.values()]  # type: ignore[arg-type]
     for worker, instrument in zip(c.workers.values(), instruments, strict=True):
         worker.slots.instrument = instrument
     assert c.run(50.0).finished()

@@ -45,7 +45,7 @@ def test_the_sum_stays_while_all_others_exchange() -> None:
     c.run(15.0)
     assert sorted(c.workers[0].departure.reached) == [1, 5]
     for worker in c.workers.values():
-        worker.finished = True
+        worker.run_progress.ended = True
     c.run(20.0)  # until no exchange is open
     np.testing.assert_allclose(c.total()[0], 1.0)
 

@@ -139,7 +139,7 @@ def test_small_steps_balance_long_after_a_huge_one_was_undone(factor: float) -> 
     worker = Worker(0, graph, PlainGossip(), Never(), start.copy(), RunSettings(steps=50), driver)
     worker.start(0.0)
     for step in range(1, 51):
-        with worker.measured_step():
+        with worker.context.instrument.measured_step():
             worker.slots.array[0] += rng.normal(size=50) * (factor if step == 5 else 0.01)
         if step == 5:
             worker.slots.overwrite(0, step, "x", start[0])

@@ -41,7 +41,7 @@ def meet(c: Cluster, *callers: int) -> None:
 
 
 def results(c: Cluster) -> list[Any]:
-    return [c.workers[me].meetings.result for me in c.alive]
+    return [c.workers[me].method.meetings.result for me in c.alive]
 
 
 @pytest.mark.long(unless=["0.1-one calls-never"])
@@ -54,7 +54,7 @@ def test_the_last_meeting_is_the_merge(method: str, callers: Any, loss: float) -
     met = results(c.run(100))
     assert all(np.array_equal(each, met[0]) for each in met)
     assert np.std(met[0] - models(c).mean(0)) < 0.3 * STEP
-    assert {worker.synchronised_step for worker in c.workers.values()} == {10}
+    assert {worker.method.mean_model.step for worker in c.workers.values()} == {10}
 
     c.merging = True
     for worker in c.workers.values():
@@ -82,7 +82,7 @@ def test_a_meeting_changes_no_model() -> None:
     meet(with_meeting, 0)
     without = run("never", 20).run(100)
     assert np.array_equal(models(with_meeting.run(100)), models(without))
-    assert not any(worker.meetings for worker in with_meeting.workers.values())
+    assert not any(worker.method.meetings for worker in with_meeting.workers.values())
 
 
 @pytest.mark.long(unless=["0.1-never"])
@@ -116,19 +116,19 @@ def test_a_worker_without_a_part_of_the_batch_does_not_count(method: str) -> Non
 def test_a_slow_worker_is_not_awaited_for_long() -> None:
     c = run("never", 10, merge=False, faults=[testing.slow(5, 3)]).run(10.01)
     meet(c, 0)
-    assert c.run(21).workers[0].meetings.result is not None
+    assert c.run(21).workers[0].method.meetings.result is not None
 
 
 def test_a_worker_far_behind_takes_part_in_every_meeting() -> None:
     c = run("never", 200, merge=False, faults=[testing.slow(5, 1.5)])
     for step in range(40, 200, 20):
         meet(c.run(step + 0.01), 0)
-        assert not c.run(step + 19).workers[0].meetings.is_open
-        assert len(c.workers[5].meetings) <= 2
+        assert not c.run(step + 19).workers[0].method.meetings.is_open
+        assert len(c.workers[5].method.meetings) <= 2
 
 
 def test_a_worker_that_was_left_out_learns_so() -> None:
     c = run("gossip", 10, merge=False, faults=[testing.pause(2, at_s=10.5, for_s=30)]).run(11)
     meet(c, 0)
     meet(c.run(45), 2)
-    assert c.run(80).workers[2].synchronised_step == -10
+    assert c.run(80).workers[2].method.mean_model.step == -10

@@ -199,7 +199,7 @@ def test_a_memo_reaches_a_distant_member() -> None:
 
 def test_a_newcomer_with_another_model_ends_only_itself() -> None:
     c = swarm(6, 20, testing.rejoin(6, 3)).run(3)
-    c.workers[6].identity["layout of the model"] = "another"
+    c.workers[6].membership.identity["layout of the model"] = "another"
     c.run(200)
     assert [*c.down] == [6]
     assert "layout of the model" in c.down[6]

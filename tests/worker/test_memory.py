@@ -42,7 +42,7 @@ def test_the_end_of_gossip_needs_no_further_copy(saves: bool) -> None:
             meet(c, *c.workers)
             c.run(30)
             for me, spare in spares.items():
-                c.workers[me].write_common_model(spare)
+                c.workers[me].method.mean_model.write_to(spare)
                 c.workers[me].reductions.spare = spare
         begin_merge(c)
         c.run(60)
@@ -89,7 +89,7 @@ def test_a_merge_agrees_if_only_some_workers_have_kept_the_last_meeting() -> Non
     meet(c, 3)
     met = results(c.run(30))[0].copy()
     c.workers[2].reductions.vacate(spares[2], keeps_result=False)
-    assert c.workers[2].meetings.result is None
+    assert c.workers[2].method.meetings.result is None
     begin_merge(c)
     c.run(100)
     assert c.finished()

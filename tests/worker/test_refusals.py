@@ -34,7 +34,7 @@ def refuse(by: int, to: int = -1) -> Packet:
 
 def greet(one: Worker, by: int) -> None:
     """Let `by` greet the worker."""
-    hello = m.Hello(by, one.me, 1, one.identity, answer=False, asked_s=0.0, to_epoch=0)
+    hello = m.Hello(by, one.me, 1, one.membership.identity, answer=False, asked_s=0.0, to_epoch=0)
     one.receive(Packet(hello), 0.0)
     assert one.peers[by].has_sent_hello
 
@@ -88,7 +88,7 @@ def test_a_peer_that_was_given_up_cannot() -> None:
 def test_a_late_peer_with_another_model_cannot() -> None:
     two, _ = worker(2)
     wait(two, 11.0)
-    identity = two.identity | {"parameters in the model": 5}
+    identity = two.membership.identity | {"parameters in the model": 5}
     two.receive(Packet(m.Hello(3, 2, 1, identity, answer=True, asked_s=0.0, to_epoch=0)), 12.0)
     assert two.context.fatal is None
     assert not two.peers[3].has_sent_hello

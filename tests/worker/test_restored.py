@@ -35,9 +35,9 @@ def test_all_go_on_from_the_restored_model(averaging: str, late_s: float) -> Non
     )
     assert models(c).max() > 1000
     for worker in c.workers.values():
-        worker.expect_restored()
+        worker.method.expect_restored()
     for worker in c.workers.values():
-        worker.load_restored(saved)
+        worker.method.load_restored(saved)
         c._after_event(worker)
         c.run(c.now_s + late_s)
     assert c.run(100).finished()

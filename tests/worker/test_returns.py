@@ -107,7 +107,7 @@ def test_a_worker_is_not_accepted_after_a_merge_began_without_it() -> None:
 
 
 def hello(c: Cluster, src: int, dst: int, epoch: int) -> Packet:
-    identity = c.workers[src].identity
+    identity = c.workers[src].membership.identity
     return Packet(m.Hello(src, dst, epoch, identity, answer=True, asked_s=0.0, to_epoch=0))
 
 

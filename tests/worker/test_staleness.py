@@ -110,9 +110,9 @@ def test_survivors_meet_with_the_same_updates_of_a_worker_that_has_died() -> Non
         worker.means.sender.flush(0.5)
     models = []
     for worker in reversed(survivors):
-        c.run(50.0, until=lambda _, worker=worker: worker.synchronised_step == 2)
-        assert worker.synchronised_step == 2
-        models.append(np.concatenate([values for _, values in worker.common_pieces()]))
+        c.run(50.0, until=lambda _, worker=worker: worker.method.mean_model.step == 2)
+        assert worker.method.mean_model.step == 2
+        models.append(np.concatenate([values for _, values in worker.method.mean_model.pieces()]))
     np.testing.assert_array_equal(*models)
 
 

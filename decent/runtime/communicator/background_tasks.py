@@ -53,11 +53,13 @@ class DriftTask:
             fastest = float(np.abs(slots.system.flow).sum(axis=1).max())
             self._max_age = max(1.0, MAX_PENDING / fastest) if fastest else math.inf
             self.at = self._next_update_time(time)
-            worker.deferred.run("residual", self._publish_residual, now_s)
+            worker.context.deferred.run("residual", self._publish_residual, now_s)
         elif time >= self.at:
             self.at = self._next_update_time(time)
             for chunk in slots.stale_chunks(time, self._max_age / 2):
-                worker.deferred.run(("drift", chunk), partial(self._drift_chunks, chunk), now_s)
+                worker.context.deferred.run(
+                    ("drift", chunk), partial(self._drift_chunks, chunk), now_s
+                )
                 worker.context.keep_alive()
 
     def _next_update_time(self, time: float) -> float:

@@ -32,7 +32,6 @@ from decent.runtime.shared.locks import ChunkLock
 from decent.runtime.shared.shared_state import SharedState
 from decent.system.children import Parent
 from decent.worker import CheckpointSpan, Driver, Packet, TreeAllReduce, Worker
-from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.lockstep import Lockstep
 from decent.worker.slots import copy_in_slices
 
@@ -264,24 +263,24 @@ class Communicator:
                 worker.meet(self.now())
             case commands.Flush(within_s):
                 self._note_new_steps()
-                self._continuous_averaging.sender.flush(within_s)
+                worker.method.mean_model.flush(within_s)
             case commands.DropUnsent():
-                self._continuous_averaging.drop_unsent_changes()
+                worker.method.mean_model.drop_unsent_changes()
             case commands.AskForCommonModel():
-                worker.deferred.run("common", self._send_common_model, self.now())
+                worker.context.deferred.run("common", self._send_common_model, self.now())
 
             case commands.LendBase():
                 worker.reductions.spare = self.shared.base
             case commands.HoldCommonModel():
-                worker.deferred.run("hold", self._hold_common_model, self.now())
+                worker.context.deferred.run("hold", self._hold_common_model, self.now())
             case commands.ReclaimBase(keeps_result):
                 worker.reductions.vacate(self.shared.base, keeps_result)
                 self._send_to_training(answers.BaseReturned())
             case commands.ExpectRestored():
-                worker.expect_restored()
+                worker.method.expect_restored()
             case commands.LoadRestored():
                 self._note_new_steps()
-                worker.deferred.run("restore", self._load_restored, self.now())
+                worker.context.deferred.run("restore", self._load_restored, self.now())
             case _:
                 assert_never(command)
 
@@ -317,21 +316,16 @@ class Communicator:
         }
         self._send_to_training(answers.PeerList(progress.report(), peers))
 
-    @property
-    def _continuous_averaging(self) -> ContinuousMeans:
-        assert isinstance(self.worker.means, ContinuousMeans)
-        return self.worker.means
-
     def _send_common_model(self) -> None:
-        for start, values in self.worker.common_pieces():
+        for start, values in self.worker.method.mean_model.pieces():
             self._send_to_training(answers.CommonPiece(start, values.tobytes()))
 
     def _hold_common_model(self) -> None:
-        self.worker.write_common_model(self.shared.base)
+        self.worker.method.mean_model.write_to(self.shared.base)
         self._send_to_training(answers.CommonModelHeld())
 
     def _load_restored(self) -> None:
-        self.worker.load_restored(self.shared.base)
+        self.worker.method.load_restored(self.shared.base)
         self._send_to_training(answers.Restored())
 
     def _checkpoint(self) -> None:
@@ -365,7 +359,7 @@ class Communicator:
         if self._own_model is OwnModel.AWAITED and self.worker.reductions[0].started:
             self._own_model = OwnModel.BEING_COPIED
             self._send_to_training(answers.OwnModelFixed())
-        self.shared.met_step = self.worker.synchronised_step
+        self.shared.met_step = self.worker.method.mean_model.step
         if self._leaving and self.worker.departure.done:
             self._leaving = False
             self._send_to_training(answers.Left(self.worker.departure.reached))

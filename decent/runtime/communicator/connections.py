@@ -67,8 +67,8 @@ class ConnectionEvent(NamedTuple):
         elif self.what == "started":  # after a resume, its greeting has the epoch that it had
             worker.peers[self.peer].gone = False
         elif self.what == "found":
-            assert worker.overlay is not None
-            worker.overlay.introduce(self.peer)
+            assert worker.membership.overlay is not None
+            worker.membership.overlay.introduce(self.peer)
         elif self.what == "gone":
             if self.why == REMOVED:
                 worker.peers.removed.add(self.peer)
@@ -116,7 +116,7 @@ class Connections:
 
         Peers that never connected are given up if their supervisor says that they will not come.
         """
-        self._has_members = worker.overlay is not None
+        self._has_members = worker.membership.overlay is not None
         passed_s = now_s - self._checked_s
         is_eager = now_s < self._eager_until_s and len(worker.peers) <= FEW_PEERS
         # The first call is not eager, because a greeting would lack training's first report.
@@ -126,8 +126,8 @@ class Connections:
         self._checked_s = now_s
         self._findings = []
         self._use_relays()
-        if worker.overlay is not None:
-            self._compare_with_launchers(worker.overlay.members)
+        if worker.membership.overlay is not None:
+            self._compare_with_launchers(worker.membership.overlay.members)
             self._hang_up_on_former_peers(worker, now_s)
         for peer in worker.peers.values():
             if self._give_up_if_gone(worker, peer):
@@ -183,7 +183,10 @@ class Connections:
     def _give_up_if_gone(self, worker: Worker, peer: Peer) -> bool:
         """Give up a peer that will never start or was removed. Return whether it is gone."""
         is_awaited = peer.state == "expected" or not (peer.has_sent_hello or peer.state == "dead")
-        if worker.overlay is not None and worker.overlay.members.record_of(peer.id).epoch >= 0:
+        if (
+            worker.membership.overlay is not None
+            and worker.membership.overlay.members.record_of(peer.id).epoch >= 0
+        ):
             is_awaited = False  # its record may have come before its endpoint
         is_remote = bool(self._spec.here) and peer.id not in self._spec.here
         if self._spec.settings.limits.sites and peer.state == "dead" and not is_remote:

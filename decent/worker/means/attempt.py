@@ -409,7 +409,8 @@ class Attempt:
             mean.total = message.weight
             mean.verdict = message.verdict or m.Verdict()
             parent = self.trees.position_for(chunk).parent
-            if parent in self._streams:  # it has our sum, even if its `Taken` was lost
+            # The parent has our sum, even if its `Taken` was lost.
+            if parent is not None and parent in self._streams:
                 self._streams[parent].in_flight.pop(chunk, None)
             self._on_chunk_averaged(chunk)
         return mean.result is not None

@@ -223,7 +223,7 @@ class PeriodicAveraging(AllReduceRounds):
         if self.changes is not None:
             report, share = self.changes.report_on_part(number % self.parts, self.divides_batches())
             # With whole batches, a side that has had fewer means may still have worked as much.
-            if staleness.is_behind or (staleness.is_used and staleness.team()):
+            if staleness.is_behind or (staleness.is_used and staleness.training.team()):
                 report = msgspec.structs.replace(report, means=None)
         round = FIRST_MEAN + number
         self.begun = number + 1

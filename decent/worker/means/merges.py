@@ -399,6 +399,8 @@ class FinalAllReduces(AllReduceRounds):
 
     def on_restarted(self, peer: Peer) -> None:
         """Go on without a `peer` whose contribution is lost, unless it had restarted before."""
+        self.means.exclude({peer.id})
+        self.meetings.exclude({peer.id})
         if self and self._epochs.get(peer.id, -1) <= peer.epoch:
             self.exclude({peer.id})
 

@@ -1,4 +1,4 @@
-"""The ways in which workers average, behind one interface: `base.Method`."""
+"""The ways in which workers average, behind one interface: `base.AveragingMethod`."""
 
 from collections.abc import Callable
 

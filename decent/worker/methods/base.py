@@ -1,25 +1,26 @@
 """The interface of the averaging methods, with their shared code for meetings and the merge."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from decent.dynamics import Dynamics
 from decent.schedule import Schedule
 from decent.topology import Topology
-from decent.topology.healing import HealingGraph
 from decent.worker.codes.mean_chunks import MeanEncoding
 from decent.worker.context import Context
 from decent.worker.means.meetings import MEETINGS, Meetings
 from decent.worker.means.merges import FinalAllReduces, RunningMeans
 from decent.worker.means.reduction import FIRST_MEAN, TreeAllReduce
+from decent.worker.means.trees import Graph
+from decent.worker.methods.mean_model import MeanModel
 from decent.worker.pairs.mixing import ChunkMixer
 from decent.worker.peers.departure import Departure
-from decent.worker.peers.events import MERGING, EdgeExchanges
+from decent.worker.peers.events import MERGING, EdgeExchanges, PeerEvents
 from decent.worker.peers.peer import Peer, Peers
 from decent.worker.progress import ProgressTracker
 from decent.worker.setup import RunSettings
-from decent.worker.slots import SLICE, Array
+from decent.worker.slots import Array
 from decent.worker.step_wait import StepWait
 from decent.worker.wire import messages as m
 
@@ -33,7 +34,7 @@ class WorkerParts:
 
     context: Context
     topology: Topology
-    graph: Topology | HealingGraph
+    graph: Graph
     """what becomes of the `topology` when workers come and go"""
     dynamics: Dynamics
     schedule: Schedule
@@ -43,7 +44,7 @@ class WorkerParts:
     progress: ProgressTracker
     wait: StepWait
     on_model: Callable[..., None]
-    """is called with a peer's steps and, unless they are loaded already, its parameters"""
+    """is called with a peer's steps, and the state for its model unless that is loaded already"""
 
 
 class AveragingMethod(ABC):
@@ -63,7 +64,7 @@ class AveragingMethod(ABC):
         self.means = means
         self.identity: dict[str, str] = {}
         """what else has to be equal at all workers"""
-        self.expects_restored = False
+        self._expects_restored = False
         self.meetings = Meetings(
             parts.context,
             parts.graph,
@@ -82,6 +83,8 @@ class AveragingMethod(ABC):
             meetings=self.meetings,
             prepare=self.prepare_merge,
         )
+        self.mean_model = MeanModel(self.reductions)
+        self.events = PeerEvents(exchanges, self.reductions, lambda: self.is_joining)
 
     # the model
 
@@ -102,22 +105,17 @@ class AveragingMethod(ABC):
     def start(self) -> None:
         """Begin with the present parameters, unless others are being read."""
 
-    def on_restored(self) -> None:
-        """Forget what was under way, because a script has replaced the parameters."""
-        self.expects_restored = False
+    def expect_restored(self) -> None:
+        """Stop gossiping until `load_restored`, so that no peer mixes with the old parameters."""
+        self._expects_restored = True
+        self.means.expect_restored()
+
+    def load_restored(self, vector: Array) -> None:
+        """Go on from a script's parameters, and forget what was under way. Hold the lock."""
+        state = self.parts.dynamics.initial(vector)
+        self.slots.replace(state, self.context.time, self.context.keep_alive)
+        self._expects_restored = False
         self.means.on_restored()
-
-    @property
-    @abstractmethod
-    def synchronised_step(self) -> int:
-        """See `Worker.synchronised_step`."""
-
-    def common_pieces(self) -> Iterator[tuple[int, Array]]:
-        """Yield each piece of the workers' common model with its start."""
-        result = self.meetings.result
-        vector = self.slots.array[0] if result is None else result
-        for start in range(0, vector.size, SLICE):
-            yield start, vector[start : start + SLICE]
 
     def weight(self) -> float:
         """Return the weight of this worker's model in an exchange of gossip, or in a meeting."""
@@ -165,7 +163,7 @@ class AveragingMethod(ABC):
         """Return why this worker takes part in no exchange with `peer` now, or an empty text."""
         if self.reductions.started:
             return MERGING
-        return "joining" if self.is_joining or self.expects_restored else ""
+        return "joining" if self.is_joining or self._expects_restored else ""
 
     def receive_from_tree(self, message: m.ReduceMessage, payload: Array | None) -> None:
         """Handle a message of a mean over all workers."""
@@ -177,42 +175,6 @@ class AveragingMethod(ABC):
             self.meetings.receive(message, payload)
         elif not isinstance(message, m.Close):  # a worker that has returned would wait for ever
             self.context.send(message.src, m.Close, round=message.round, dead=message.dead)
-
-    # see `PeerEvents`
-
-    def edges(self) -> set[int]:
-        return {*self.parts.peers}
-
-    def peers_in_exchanges(self) -> Collection[int]:
-        return self.exchanges.open
-
-    def peers_in_means(self) -> set[int]:
-        return {peer for trees in self.reductions.open_trees() for peer in trees.all_peers()}
-
-    def on_edge_added(self, peer: Peer) -> None:
-        self.context.trace("edge added", peer=peer.id)
-
-    def on_edge_dropped(self, peer: Peer) -> None:
-        self.context.trace("edge dropped", peer=peer.id)
-
-    def on_joined(self, peer: Peer) -> None:
-        self.reductions.tell_excluded(peer.id)
-
-    def on_restarted(self, peer: Peer) -> None:
-        self.exchanges.abandon_all(peer, "the peer has restarted")
-        self.exchanges.forget(peer.id)
-        self.means.exclude({peer.id})
-        self.meetings.exclude({peer.id})
-        self.reductions.on_restarted(peer)
-
-    def on_silent(self, worker: int) -> None:
-        self.means.on_silence(worker)
-
-    def on_lost(self, worker: int) -> None:
-        self.context.staleness.forget(worker, is_lost=True)
-        if worker in self.parts.peers:
-            self.exchanges.abandon_all(self.parts.peers[worker], "the peer is dead")
-        self.reductions.exclude({worker})
 
     # the end
 

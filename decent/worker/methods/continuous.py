@@ -8,14 +8,40 @@ from decent.worker.codes.dense import payload_bytes
 from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.continuous.shares import relative_weight
 from decent.worker.gossip.rounding import CommonEncoding
+from decent.worker.means.merges import FinalAllReduces
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.methods.base import LEAST_WEIGHT, AveragingMethod, WorkerParts
+from decent.worker.methods.mean_model import MeanModel
 from decent.worker.pairs.exchanges import PairExchanges
 from decent.worker.peers.departure import Departure
 from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array
 from decent.worker.step_wait import MESSAGE_S
 from decent.worker.wire import messages as m
+
+
+class ContinuousMeanModel(MeanModel):
+    """Gives the common model, unless it lacks so much that the workers have met."""
+
+    def __init__(self, reductions: FinalAllReduces, means: ContinuousMeans) -> None:
+        super().__init__(reductions)
+        self._means = means
+
+    @property
+    def step(self) -> int:
+        if self._meetings.result is not None or self._meetings.has_failed:
+            return self._meetings.progress.step
+        step = self._means.synchronised_step
+        return -step if step and self._means.needs_mean else step
+
+    def pieces(self) -> Iterator[tuple[int, Array]]:
+        return self._means.common_pieces() if self._meetings.result is None else super().pieces()
+
+    def flush(self, within_s: float) -> None:
+        self._means.sender.flush(within_s)
+
+    def drop_unsent_changes(self) -> None:
+        self._means.drop_unsent_changes()
 
 
 class ContinuousMethod(AveragingMethod):
@@ -45,6 +71,7 @@ class ContinuousMethod(AveragingMethod):
         means.replica.drift.is_detected = wish == "auto" and parts.settings.detects_drift
         exchanges = PairExchanges(parts.context, parts.mixer, parts.peers)
         super().__init__(parts, exchanges, means, lambda: CommonEncoding(replica=means.replica))
+        self.mean_model = ContinuousMeanModel(self.reductions, means)
         self.identity["schedule"] = "continuous"
 
     @property
@@ -65,18 +92,6 @@ class ContinuousMethod(AveragingMethod):
 
     def start(self) -> None:
         self.means.start()
-
-    @property
-    def synchronised_step(self) -> int:
-        if self.meetings.result is not None or self.meetings.has_failed:
-            return self.parts.progress.step
-        step = self.means.synchronised_step
-        return -step if step and self.means.needs_mean else step
-
-    def common_pieces(self) -> Iterator[tuple[int, Array]]:
-        if self.meetings.result is None:
-            return self.means.common_pieces()
-        return super().common_pieces()
 
     def weight(self) -> float:
         if self.is_joining or self.means.replica.screen.holds:

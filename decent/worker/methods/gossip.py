@@ -9,8 +9,32 @@ from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.methods.base import WorkerParts
 from decent.worker.methods.whole import WholeModels
 from decent.worker.peers.download import send_parameters
+from decent.worker.peers.events import PeerEvents
 from decent.worker.peers.peer import Peer
+from decent.worker.slots import Array
 from decent.worker.wire import messages as m
+
+
+class GossipEvents(PeerEvents):
+    """Keeps a vector z for each edge."""
+
+    exchanges: EdgeGossip
+
+    def edges(self) -> set[int]:
+        return {*self.exchanges.edges}
+
+    def on_edge_added(self, peer: Peer) -> None:
+        super().on_edge_added(peer)
+        self.exchanges.add_edge(peer)
+
+    def on_edge_dropped(self, peer: Peer) -> None:
+        super().on_edge_dropped(peer)
+        self.exchanges.drop_edge(peer.id, may_return=peer.state == "dead" and not peer.gone)
+
+    def on_silent(self, worker: int) -> None:
+        super().on_silent(worker)
+        if edge := self.exchanges.edges.get(worker):
+            edge.model.on_break()
 
 
 class GossipMethod(WholeModels):
@@ -37,33 +61,18 @@ class GossipMethod(WholeModels):
         parts.context.staleness.is_mixing = gossip.is_mixing
         self._encoding = EdgeEncoding(gossip=gossip)
         super().__init__(parts, gossip, self._encoding)
+        self.events = GossipEvents(gossip, self.reductions, lambda: self.is_joining)
 
     def start(self) -> None:
         if not self.is_joining:
             self.exchanges.begin()
             self._screen.begin()
 
-    def on_restored(self) -> None:
-        super().on_restored()
+    def load_restored(self, vector: Array) -> None:
+        super().load_restored(vector)
         self._screen.begin()
         for peer in self.exchanges.edges:
             self.exchanges.repair(peer)
-
-    def edges(self) -> set[int]:
-        return {*self.exchanges.edges}
-
-    def on_edge_added(self, peer: Peer) -> None:
-        super().on_edge_added(peer)
-        self.exchanges.add_edge(peer)
-
-    def on_edge_dropped(self, peer: Peer) -> None:
-        super().on_edge_dropped(peer)
-        self.exchanges.drop_edge(peer.id, may_return=peer.state == "dead" and not peer.gone)
-
-    def on_silent(self, worker: int) -> None:
-        super().on_silent(worker)
-        if edge := self.exchanges.edges.get(worker):
-            edge.model.on_break()
 
     def poll(self) -> None:
         progress = self.parts.progress
@@ -112,7 +121,7 @@ class GossipMethod(WholeModels):
         if self.context.staleness.is_behind:
             return True
         has_ended = self.parts.progress.ended and not self.context.is_leaving
-        return has_ended or self.is_joining or self.expects_restored or self.meetings.is_open
+        return has_ended or self.is_joining or self._expects_restored or self.meetings.is_open
 
     def exchanges_made(self) -> float:
         """Count factors by their bits, because they leave out most of a step's noise."""

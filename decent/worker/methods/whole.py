@@ -69,11 +69,11 @@ class WholeModels(AveragingMethod):
 
     def _on_downloaded(self, vector: Array, steps: int) -> None:
         self.download = None
+        state = self.parts.dynamics.initial(vector)
         if self.is_joining:
-            self.parts.on_model(steps, vector)
+            self.parts.on_model(steps, state)
             self.start()
         else:
-            state = self.parts.dynamics.initial(vector)
             self.slots.replace(state, self.context.time, self.context.keep_alive)
             self.context.staleness.on_taken(None, 1.0)
 
@@ -99,13 +99,6 @@ class WholeModels(AveragingMethod):
 
     def start(self) -> None:
         """Do nothing: exchanges and means read the parameters when they need them."""
-
-    @property
-    def synchronised_step(self) -> int:
-        step = self.parts.progress.step
-        if self.meetings.has_failed:
-            return -step
-        return 0 if self.meetings.result is None else step
 
     @property
     def is_left_out(self) -> bool:

@@ -1,50 +1,16 @@
-"""What the code about peers knows of a method: the events that it is told, and its exchanges."""
+"""What becomes of a worker's exchanges and means when its peers come and go."""
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Protocol
 
 from decent.worker.checkpoint import CheckpointedComponent
+from decent.worker.means.merges import FinalAllReduces
 from decent.worker.pairs.mixing import ChunkMixer
 from decent.worker.peers.peer import Peer
 from decent.worker.wire import messages as m
 
 MERGING = "merging"
 """the reason for which a worker refuses all further exchanges"""
-
-
-class PeerEvents(Protocol):
-    """What a method is told about other workers, and what it says of its own needs."""
-
-    @property
-    def is_joining(self) -> bool:
-        """True while this worker has no parameters."""
-
-    def edges(self) -> set[int]:
-        """Return the peers with which this worker can exchange."""
-
-    def peers_in_exchanges(self) -> Collection[int]:
-        """Return the peers with which this worker has opened an exchange."""
-
-    def peers_in_means(self) -> set[int]:
-        """Return the workers next to this one in the trees of open means."""
-
-    def on_edge_added(self, peer: Peer) -> None:
-        """Prepare for exchanges with `peer`."""
-
-    def on_edge_dropped(self, peer: Peer) -> None:
-        """Free what exchanges with `peer` need. None is open, unless the peer is dead."""
-
-    def on_joined(self, peer: Peer) -> None:
-        """Note that `peer` has greeted this worker, perhaps not for the first time."""
-
-    def on_restarted(self, peer: Peer) -> None:
-        """Note that a new process has replaced `peer`, and remembers nothing."""
-
-    def on_silent(self, worker: int) -> None:
-        """Note that `worker` has not been heard for a while."""
-
-    def on_lost(self, worker: int) -> None:
-        """Go on without `worker`, which need not be a neighbour."""
 
 
 class EdgeExchanges(CheckpointedComponent, Protocol):
@@ -63,3 +29,45 @@ class EdgeExchanges(CheckpointedComponent, Protocol):
     def abandon_all(self, peer: Peer, reason: str) -> None: ...
     def forget(self, peer: int) -> None: ...
     def close(self) -> None: ...
+
+
+class PeerEvents:
+    """Tells a method's `exchanges` and `reductions` of other workers."""
+
+    def __init__(
+        self, exchanges: EdgeExchanges, reductions: FinalAllReduces, is_joining: Callable[[], bool]
+    ) -> None:
+        self.exchanges = exchanges
+        self.reductions = reductions
+        self.is_joining = is_joining
+        """returns whether this worker has no parameters yet"""
+        self._context = reductions.context
+        self._peers = reductions.peers
+
+    def edges(self) -> set[int]:
+        """Return the peers with which this worker can exchange."""
+        return {*self._peers}
+
+    def on_edge_added(self, peer: Peer) -> None:
+        """Prepare for exchanges with `peer`."""
+        self._context.trace("edge added", peer=peer.id)
+
+    def on_edge_dropped(self, peer: Peer) -> None:
+        """Free what exchanges with `peer` need. None is open, unless the peer is dead."""
+        self._context.trace("edge dropped", peer=peer.id)
+
+    def on_restarted(self, peer: Peer) -> None:
+        """Note that a new process has replaced `peer`, and remembers nothing."""
+        self.exchanges.abandon_all(peer, "the peer has restarted")
+        self.exchanges.forget(peer.id)
+        self.reductions.on_restarted(peer)
+
+    def on_silent(self, worker: int) -> None:
+        self.reductions.means.on_silence(worker)
+
+    def on_lost(self, worker: int) -> None:
+        """Go on without `worker`, which need not be a neighbour."""
+        self._context.staleness.forget(worker, is_lost=True)
+        if worker in self._peers:
+            self.exchanges.abandon_all(self._peers[worker], "the peer is dead")
+        self.reductions.exclude({worker})

@@ -21,7 +21,6 @@ from typing import Any
 
 from decent.errors import NoOtherWorker, PeerRefused
 from decent.worker.context import Context
-from decent.worker.means.merges import FinalAllReduces
 from decent.worker.peers.events import PeerEvents
 from decent.worker.peers.members import size_of
 from decent.worker.peers.overlay import NEWS_BYTES, Overlay
@@ -46,7 +45,6 @@ class Membership:
     identity: dict[str, Any]
     peers: Peers
     events: PeerEvents
-    reductions: FinalAllReduces
     progress: ProgressTracker
     overlay: Overlay | None = None
     """None if the peers never change"""
@@ -60,7 +58,7 @@ class Membership:
         """Whether every worker that is needed at the start has answered, or is given up."""
         peers = self.peers.values()
         overlay = self.overlay
-        if self.reductions.returned:
+        if self.events.reductions.returned:
             if overlay is not None:
                 return overlay.has_list
             if any(peer.is_handshake_complete for peer in peers):
@@ -120,7 +118,7 @@ class Membership:
         self.on_sign_of_life(peer)
         self._note_progress(hello)
         self.note_standing(hello)
-        self.events.on_joined(peer)
+        self.events.reductions.tell_excluded(peer.id)
         if hello.answer:
             self.greet(peer, hello)
         elif hello.to_epoch == self.context.epoch and not peer.is_handshake_complete:
@@ -132,7 +130,7 @@ class Membership:
 
     def _depends_on(self, peer: Peer | None) -> bool:
         """Return whether this worker has to end if it does not fit `peer`. Else the peer has to."""
-        if self.overlay is not None and self.reductions.returned:
+        if self.overlay is not None and self.events.reductions.returned:
             return not self._has_met
         return peer is not None and peer.state == "expected" and not peer.has_sent_hello
 
@@ -163,7 +161,7 @@ class Membership:
         if isinstance(message, m.Hello) or self._may_become_peer(message.src):
             return False
         if isinstance(message, m.ReduceMessage | m.Probe):
-            return message.src not in range(self.reductions.topology.n)
+            return message.src not in range(self.events.reductions.topology.n)
         return message.src not in self.peers.in_trees
 
     def is_stale(self, peer: Peer, message: m.Message) -> bool:
@@ -222,7 +220,7 @@ class Membership:
                 asked_s = now_s if answer else None
                 self._send_beat(peer, report, asked_s)
         self._beats += 1
-        self.reductions.send_heartbeats()
+        self.events.reductions.send_heartbeats()
         return True
 
     def _send_beat(
@@ -337,7 +335,7 @@ class Membership:
         steps = self.context.clock.steps
         peers = self.peers
         before = self._counted_steps
-        self._counted_steps = None if self.events.is_joining else steps
+        self._counted_steps = None if self.events.is_joining() else steps
         if before is None or steps == before:
             return
         living = sum(peers[each].state != "dead" for each in peers.neighbours)
@@ -347,7 +345,7 @@ class Membership:
             stats.groups = max(stats.groups, self.overlay.groups)
             if not living and count - len((members.joining | members.spares) - members.absent) > 1:
                 stats.cut_off_steps += steps - before
-        elif len(peers) == self.reductions.topology.n - 1:
+        elif len(peers) == self.events.reductions.topology.n - 1:
             count = 1 + living
         else:
             return
@@ -362,9 +360,9 @@ class Membership:
             is_tried = peer.state != "dead" or (tries_dead and not peer.gone)
             if is_tried and not peer.is_handshake_complete:
                 self.greet(peer)
-        may_have_ended = self.reductions.complete  # then silence is no fault
+        may_have_ended = self.events.reductions.complete  # then silence is no fault
         for peer in self._watched_peers():
-            is_late = self.reductions.returned
+            is_late = self.events.reductions.returned
             change = peer.check_silence(self.context.now_s, self.context.limits, is_late)
             if change and not may_have_ended:
                 self.context.trace("fault", what=f"peer {change}", peer=peer.id)
@@ -374,7 +372,7 @@ class Membership:
                 self._on_death(peer)
             elif change:
                 self.events.on_silent(peer.id)
-        is_over = may_have_ended and all(each.closed for each in self.reductions.values())
+        is_over = may_have_ended and all(each.closed for each in self.events.reductions.values())
         if self.overlay is not None and not is_over:
             self.overlay.check_silence()
         if not may_have_ended:
@@ -407,7 +405,7 @@ class Membership:
 
     def _fail_without_peers(self) -> None:
         me = self.context.me
-        if self.reductions.returned:
+        if self.events.reductions.returned:
             problem = "has met no neighbour, and needs the model of one to begin with"
             self.context.fail(NoOtherWorker(f"worker {me} {problem}"))
         elif not self.context.limits.alone:

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from decent.topology import Topology
 from decent.topology.healing import HealingGraph, first_of_each_group, healing_graph
 from decent.worker.context import Context
+from decent.worker.means.trees import Graph
 from decent.worker.peers.events import PeerEvents
 from decent.worker.peers.members import Members, size_of
 from decent.worker.peers.peer import Peer, Peers
@@ -40,7 +41,7 @@ SEARCHED = 32
 
 def graph_and_members(
     context: Context, topology: Topology, settings: RunSettings
-) -> tuple[Topology | HealingGraph, Members | None]:
+) -> tuple[Graph, Members | None]:
     """Return a worker's graph, and its list of members unless its peers are all that it needs."""
     n = topology.n
     is_complete = len(topology.edges) == n * (n - 1) // 2
@@ -68,20 +69,67 @@ class Contact:
     heard_s: float = -math.inf
 
 
+class DeadSearch:
+    """Chooses the dead members that a worker tries to reach, so that a split heals."""
+
+    def __init__(self, context: Context, members: Members, contacts: dict[int, Contact]) -> None:
+        self.tried: list[int] = []
+        self._context = context
+        self._members = members
+        self._contacts = contacts
+        self._tried_s: dict[int, float] = {}  # when each was last tried
+        self._until_s = -math.inf
+
+    def take_turns(self) -> None:
+        """Choose the next few, if the present ones have had their time."""
+        lost = self._members.lost_s
+        if self._context.now_s >= self._until_s:
+            latest = sorted(lost, key=self._recency)[-PROBED // 2 :]
+            others = sorted(lost.keys() - latest, key=self._urgency, reverse=True)
+            self._try([*latest, *others][:PROBED])
+
+    def _recency(self, worker: int) -> tuple[float, float]:
+        """Return when a dead member was last heard here, and when it was given up."""
+        return self._contacts[worker].heard_s, self._members.lost_s[worker]
+
+    def _urgency(self, worker: int) -> tuple[float, float]:
+        """Return a key by which a dead member is tried the more often, the later it was lost."""
+        now_s = self._context.now_s
+        lost_s = self._members.lost_s[worker]
+        untried_s = now_s - self._tried_s.get(worker, -math.inf)
+        return min(1.0, untried_s / (now_s - lost_s + 1)), lost_s
+
+    def _try(self, workers: list[int]) -> None:
+        self.tried = workers
+        self._tried_s |= dict.fromkeys(workers, self._context.now_s)
+        self._until_s = self._context.now_s + self._context.limits.dead_s
+
+    def try_all(self) -> bool:
+        """Choose all, or this worker's share of many. Return whether some were not being tried."""
+        members = self._members
+        dead = sorted(members.lost_s)
+        if {*dead} <= {*self.tried}:
+            return False
+        rank = sum(each not in members.absent for each in range(self._context.me))
+        stride = min(members.count, math.ceil(len(dead) / SEARCHED))
+        self._try([*self.tried, *dead[rank % stride :: stride]])
+        return True
+
+
 class Overlay:
     """Keeps `peers` in line with the `members`, and tells the method of each change."""
 
     def __init__(
         self,
         context: Context,
-        graph: Topology | HealingGraph,
-        members: Members,
+        graph: Graph,
         peers: Peers,
         events: PeerEvents,
         progress: ProgressTracker,
         spreads_progress: bool,
     ) -> None:
-        self.members = members
+        assert peers.members is not None
+        self.members = peers.members
         self.has_list = False
         """whether a peer has sent its whole list"""
         self.groups = 1
@@ -97,9 +145,7 @@ class Overlay:
         self._edges: set[int] = set()  # that the method has
         self._callers: set[int] = set()  # that need this worker, and are not among its peers
         self._found_until_s: dict[int, float] = {}
-        self._probed: list[int] = []  # the dead members that are tried now
-        self._probed_s: dict[int, float] = {}  # when each was last tried
-        self._probed_until_s = -math.inf
+        self._search = DeadSearch(context, self.members, self._contacts)
         self._start_until_s = math.inf
         self._idle_since_s = math.inf  # without a part of the batch
         self._updated_s = -math.inf
@@ -144,7 +190,7 @@ class Overlay:
         contact.told = contact.ours
         repeat_after = contact.heard if contact.has_gap else None
         is_all = contact.sent == self.members.changes and (
-            self.has_list or not self._events.is_joining
+            self.has_list or not self._events.is_joining()
         )
         return News(contact.ours, after, contact.sent, is_all, repeat_after, tuple(records))
 
@@ -202,7 +248,7 @@ class Overlay:
 
     def _role(self) -> Role:
         now_s = self._context.now_s
-        if self.members.is_late and (self._events.is_joining or not self.has_list):
+        if self.members.is_late and (self._events.is_joining() or not self.has_list):
             return Role.JOINING
         part = self._progress.training.part
         is_behind = self._context.staleness.is_behind  # nobody begins an exchange with a spare
@@ -232,38 +278,13 @@ class Overlay:
         for worker in [k for k, until_s in self._found_until_s.items() if until_s < now_s]:
             del self._found_until_s[worker]
             members.moved.add(self._context.me)
-        if now_s >= self._probed_until_s:
-            latest = sorted(members.lost_s, key=self._recency)[-PROBED // 2 :]
-            others = sorted(members.lost_s.keys() - latest, key=self._urgency, reverse=True)
-            self._probe([*latest, *others][:PROBED])
-
-    def _recency(self, worker: int) -> tuple[float, float]:
-        """Return when a dead member was last heard here, and when it was given up."""
-        return self._contacts[worker].heard_s, self.members.lost_s[worker]
-
-    def _urgency(self, worker: int) -> tuple[float, float]:
-        """Return a key by which a dead member is tried the more often, the later it was lost."""
-        now_s = self._context.now_s
-        lost_s = self.members.lost_s[worker]
-        untried_s = now_s - self._probed_s.get(worker, -math.inf)
-        return min(1.0, untried_s / (now_s - lost_s + 1)), lost_s
-
-    def _probe(self, workers: list[int]) -> None:
-        self._probed = workers
-        self._probed_s |= dict.fromkeys(workers, self._context.now_s)
-        self._probed_until_s = self._context.now_s + self._context.limits.dead_s
+        self._search.take_turns()
 
     def search_all(self) -> bool:
         """Try to reach all dead members now. Return whether some were not being tried."""
-        members = self.members
-        dead = sorted(members.lost_s)
-        if {*dead} <= {*self._probed}:
-            return False
-        rank = sum(each not in members.absent for each in range(self._context.me))
-        stride = min(members.count, math.ceil(len(dead) / SEARCHED))
-        self._probe([*self._probed, *dead[rank % stride :: stride]])
-        self._is_due = True
-        return True
+        has_more = self._search.try_all()
+        self._is_due |= has_more
+        return has_more
 
     def extend_timeouts(self, silence_s: float) -> None:
         """Give all members more time, because this worker could not listen."""
@@ -282,12 +303,13 @@ class Overlay:
         members.is_urgent = False
         if members.moved:
             self._follow_members()
-        needed = dict.fromkeys(self._events.peers_in_means(), Need.CONTACT)
-        needed |= dict.fromkeys(members.absent.intersection(self._probed), Need.CONTACT)
+        in_means = {k for trees in self._events.reductions.open_trees() for k in trees.all_peers()}
+        needed = dict.fromkeys(in_means, Need.CONTACT)
+        needed |= dict.fromkeys(members.absent.intersection(self._search.tried), Need.CONTACT)
         lately_s = self._context.now_s - self._context.limits.dead_s
         needed |= {k: Need.CONTACT for k, peer in peers.items() if peer.carried_s > lately_s}
         needed |= self._needed
-        needed |= dict.fromkeys(self._events.peers_in_exchanges(), Need.EDGE)
+        needed |= dict.fromkeys(self._events.exchanges.open, Need.EDGE)
         added = [self._add(worker) for worker in sorted({*needed, *self._callers} - peers.keys())]
         self._callers.clear()
         dropped = []

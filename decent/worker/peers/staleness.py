@@ -17,6 +17,7 @@ Only living peers count, so a model is never behind one that is lost. What it la
 import math
 from collections import deque
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -43,6 +44,26 @@ class Team(NamedTuple):
     shortest_s: float  # of their steps
 
 
+@dataclass(frozen=True)
+class OwnTraining:
+    """What the rule has to know about a worker's training."""
+
+    team: Callable[[], Team | None] = lambda: None
+    """returns who trains this model; None if they divide their batches"""
+    has_old_rate: Callable[[float], bool] = lambda steps: False
+    """returns whether the script is more than so many steps before the run's"""
+    unshared_steps: Callable[[], int] = lambda: 0
+
+
+@dataclass
+class WorkTally:
+    """The training that a model holds: its time, and the steps of all workers that took part."""
+
+    team: Team | None = None  # at the latest step
+    trained_s: float = 0.0
+    steps: float = 0.0
+
+
 class RecentSum:
     """The sum of the amounts that were added in the last `span_s`."""
 
@@ -61,13 +82,34 @@ class RecentSum:
         return self._sum
 
 
+class PeerNews:
+    """When peers were heard, and the steps that they have shown in the latest burst."""
+
+    def __init__(self, silent_s: float) -> None:
+        self.steps = RecentSum(BURST_S)
+        self.returned_s = -math.inf  # the end of the latest silence of all peers
+        self._silent_s = silent_s
+        self._heard_s = math.inf
+
+    def on_heard(self, now_s: float) -> None:
+        if now_s > self._heard_s + self._silent_s:
+            self.returned_s = now_s
+        self._heard_s = now_s
+
+
 class Staleness:
     """How far the `chunks` of one worker's model are behind those of its peers.
 
     Unless it `is_used`, no model is ever behind. `silent_s` is a silence that counts as an absence.
     """
 
-    def __init__(self, chunks: int = 1, silent_s: float = 0.0, is_used: bool = False) -> None:
+    def __init__(
+        self,
+        chunks: int = 1,
+        silent_s: float = 0.0,
+        is_used: bool = False,
+        training: OwnTraining | None = None,
+    ) -> None:
         self.has_model = True
         self.is_behind = False
         """from the moment that it lacks too much, until it lacks at most one step"""
@@ -75,25 +117,16 @@ class Staleness:
         """the largest of all chunks"""
         self.is_slower = False  # it counts with fewer steps, and has yet to be averaged
         self.lost = 0.0  # the steps that it was behind workers which were then lost
-        self.team: Callable[[], Team | None] = lambda: None
-        """returns who trains this model; None if they divide their batches"""
+        self.training = training or OwnTraining()
         self.is_mixing: Callable[[], bool] = lambda: True
         """returns whether the peers' steps can reach this model"""
-        self.has_old_rate: Callable[[float], bool] = lambda steps: False
-        """returns whether the script is more than so many steps before the run's"""
-        self.unshared_steps: Callable[[], int] = lambda: 0
         self.is_used = is_used
         self._front = 0.0  # the furthest that this model, or a peer's, has reached
         self._lags = np.zeros(chunks)
-        self._team: Team | None = None  # at the latest step
-        self._trained_s = 0.0
-        self._all_steps = 0.0  # of all workers that have trained this model
+        self._tally = WorkTally()
         self._peers: dict[int, Standing] = {}
         self._gained = RecentSum(silent_s + 2 * BURST_S)  # by this model, apart from catching up
-        self._heard = RecentSum(BURST_S)
-        self._silent_s = silent_s
-        self._heard_s = math.inf  # the latest standing
-        self._returned_s = -math.inf  # the end of the latest silence of all peers
+        self._news = PeerNews(silent_s)
         self._missed_floor = 0  # what the peers expected of this model after its latest absence
         self._steps = 0  # own ones, in this process
         self._step_began_at = 0.0  # what the model had reached then
@@ -108,7 +141,7 @@ class Staleness:
     @property
     def pace(self) -> float:
         """The share of the others' steps that this model has made while it `is_slower`."""
-        team = self.team() if self.is_slower else None
+        team = self.training.team() if self.is_slower else None
         return team.shortest_s / team.step_s if team else 1.0
 
     def floor(self, now_s: float, peer: int | None = None) -> int:
@@ -119,13 +152,14 @@ class Staleness:
 
     def _allowed_steps(self, now_s: float, peer: int | None) -> float:
         apart = 0 if peer is None else self._steps - self._lost_at.get(peer, self._steps)
-        return self._gained.at(now_s) + FEW + APART * max(apart, self.unshared_steps())
+        return self._gained.at(now_s) + FEW + APART * max(apart, self.training.unshared_steps())
 
     def _work(self, now_s: float, peer: int | None = None) -> Work | None:
-        if self._team is None:
+        tally = self._tally
+        if tally.team is None:
             return None
-        least_s = self._trained_s - self._allowed_steps(now_s, peer) * self._team.shortest_s
-        amounts = 1000 * self._trained_s, 1000 * max(0.0, least_s), self._all_steps
+        least_s = tally.trained_s - self._allowed_steps(now_s, peer) * tally.team.shortest_s
+        amounts = 1000 * tally.trained_s, 1000 * max(0.0, least_s), tally.steps
         return Work(*(int(min(LAST_STEP, each)) for each in amounts))
 
     def standing(self, peer: int, now_s: float) -> Standing | None:
@@ -150,9 +184,7 @@ class Staleness:
         self._peers[peer] = standing
         if not self.is_used:
             return
-        if now_s > self._heard_s + self._silent_s:
-            self._returned_s = now_s
-        self._heard_s = now_s
+        self._news.on_heard(now_s)
         if peer in self._lost_at and standing.reached >= self.floor(now_s):
             del self._lost_at[peer]
         is_current = self.has_model and not (self.is_behind or standing.is_behind)
@@ -171,22 +203,23 @@ class Staleness:
             self._review()
         is_level = is_current and not self.is_behind and abs(self.reached - standing.reached) < 1
         if is_level and standing.work is not None:
-            self._trained_s = standing.work.trained_ms / 1000
-            self._all_steps = standing.work.steps
+            self._tally.trained_s = standing.work.trained_ms / 1000
+            self._tally.steps = standing.work.steps
 
     def _follow(self, standing: Standing, now_s: float) -> None:
         """Note that a peer's model has got further than any before."""
         gain = standing.reached - self._front
-        was_away = self._front - self._heard.at(now_s) < standing.floor and not self._is_resuming
+        burst = self._news.steps
+        was_away = self._front - burst.at(now_s) < standing.floor and not self._is_resuming
         self._front = standing.reached
         are_both_resuming = self._is_resuming and not standing.floor
         if not are_both_resuming:  # a peer's later checkpoint is no sign of an absence
-            self._heard.add(gain, now_s)
+            burst.add(gain, now_s)
         # Short absences add up too, until it has taken from a peer.
-        has_returned = now_s < self._returned_s + BURST_S and not self._is_resuming
+        has_returned = now_s < self._news.returned_s + BURST_S and not self._is_resuming
         has_missed = has_returned or was_away or standing.is_behind
         if was_away and not (self.is_behind or has_returned):  # it lacks all that it has just heard
-            self._change_lags(self._heard.at(now_s))
+            self._change_lags(burst.at(now_s))
         elif has_missed or not (self.has_model and self.is_mixing()):
             self._change_lags(gain)
         else:
@@ -219,9 +252,8 @@ class Staleness:
             floor = max(each.floor for each in self._peers.values())
         else:
             floor = self.floor(now_s, peer)
-            if standing.reached < floor and _has_worked_as_much(
-                standing.work, self._work(now_s, peer)
-            ):
+            is_short = standing.reached < floor
+            if is_short and _has_worked_as_much(standing.work, self._work(now_s, peer)):
                 floor = 0
         return standing.is_behind or standing.reached < floor
 
@@ -234,11 +266,11 @@ class Staleness:
         if not self.is_used:
             return
         gain = self._step_began_at + count - self.reached
-        self._team = self.team()
+        self._tally.team = team = self.training.team()
         if gain > 0:
-            if self._team:
-                self._trained_s += gain * self._team.step_s
-                self._all_steps += gain * self._team.steps
+            if team:
+                self._tally.trained_s += gain * team.step_s
+                self._tally.steps += gain * team.steps
             self._gained.add(gain, now_s)
             beyond = max(0.0, gain - self.lag)
             self._front = min(self._front + beyond, LAST_STEP)
@@ -279,7 +311,8 @@ class Staleness:
     @property
     def _makes_old_steps(self) -> bool:
         allowed = max((each.reached - each.floor for each in self._peers.values()), default=FEW)
-        return self._steps <= self._behind_since + OLD_STEPS and self.has_old_rate(allowed)
+        is_early = self._steps <= self._behind_since + OLD_STEPS
+        return is_early and self.training.has_old_rate(allowed)
 
     def _review(self) -> None:
         """Let the front fall back to what living workers have, and see whether the lag is gone."""
@@ -302,8 +335,8 @@ class Staleness:
         return {
             "reached": self.reached,
             "behind_by": self.lag if self.is_behind else 0.0,
-            "trained_s": self._trained_s,
-            "all_steps": self._all_steps,
+            "trained_s": self._tally.trained_s,
+            "all_steps": self._tally.steps,
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -312,8 +345,8 @@ class Staleness:
         self._change_lags(behind_by - self.lag)
         self.is_behind = behind_by > 0
         self._step_began_at = self.reached
-        self._trained_s = state.get("trained_s", 0.0)
-        self._all_steps = state.get("all_steps", 0.0)
+        self._tally.trained_s = state.get("trained_s", 0.0)
+        self._tally.steps = state.get("all_steps", 0.0)
 
 
 def _has_worked_as_much(work: Work | None, other: Work | None) -> bool:

@@ -1,0 +1,48 @@
+"""The mean of all models after a step, for a script that is about to test or save its model."""
+
+from collections.abc import Iterator
+
+from decent.worker.means.merges import FinalAllReduces
+from decent.worker.slots import SLICE, Array
+
+
+class MeanModel:
+    """Gives the result of the present step's meeting, and until then this worker's parameters."""
+
+    def __init__(self, reductions: FinalAllReduces) -> None:
+        self._reductions = reductions
+        self._meetings = reductions.meetings
+
+    @property
+    def step(self) -> int:
+        """The present step if `pieces` has the mean after it, and else 0.
+
+        It is minus that step if this worker was left out of its meeting, or if continuous means
+        need one.
+        """
+        step = self._meetings.progress.step
+        if self._meetings.has_failed:
+            return -step
+        return 0 if self._meetings.result is None else step
+
+    def pieces(self) -> Iterator[tuple[int, Array]]:
+        """Yield each piece of the model with its start."""
+        result = self._meetings.result
+        vector = self._meetings.parameters if result is None else result
+        for start in range(0, vector.size, SLICE):
+            yield start, vector[start : start + SLICE]
+
+    def write_to(self, memory: Array) -> None:
+        """Put the model into `memory`, where it stays. It is not spare any more."""
+        self._reductions.spare = None
+        if self._meetings.result is memory:
+            return
+        self._reductions.vacate(memory, keeps_result=True)
+        for start, values in self.pieces():
+            memory[start : start + values.size] = values
+
+    def flush(self, within_s: float) -> None:
+        """Start to send the changes that the model lacks. A meeting has all of them anyway."""
+
+    def drop_unsent_changes(self) -> None:
+        """Give up those changes."""
