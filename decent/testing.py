@@ -28,7 +28,7 @@ from decent.extras import install_hint
 from decent.runtime.shared.network_model import Network
 from decent.schedule import Agenda, Continuous, Schedule, View, stream
 from decent.schedule import get as get_schedule
-from decent.simulation.cluster import Cluster, Fault, Learner
+from decent.simulation.cluster import Cluster, Fault, Learner, LedgerStart
 from decent.simulation.cluster import Pace as Pace
 from decent.topology import Topology
 from decent.worker import (
@@ -129,14 +129,14 @@ def cluster(
         leaves_out_stale=shares_progress or isinstance(get_schedule(schedule), Continuous),
     )
 
-    def make(me: int, epoch: int = 0, lines: int | None = None) -> Worker:
-        """Build simulated worker `me`. On resuming, truncate its audit log to `lines` entries."""
+    def make(me: int, epoch: int, ledger_start: LedgerStart) -> Worker:
         ledger = None
         if ledgers is not None:
             written = ledgers.setdefault(me, [])
-            if lines is not None:
-                del written[lines:]
-            ledger = Ledger(written.append, seed, resumed=lines is not None, written=len(written))
+            if ledger_start.kept_lines is not None:
+                del written[ledger_start.kept_lines :]
+            is_resumed = ledger_start.is_resumed
+            ledger = Ledger(written.append, seed, resumed=is_resumed, written=len(written))
         driver = Driver(
             epoch=epoch,
             clock=clock(),
@@ -148,7 +148,7 @@ def cluster(
         start = dynamics.initial(initial[me % len(initial)])
         return Worker(me, topology, dynamics, get_schedule(schedule), start, settings, driver)
 
-    workers = [make(me) for me in range(topology.n)]
+    workers = [make(me, 0, LedgerStart()) for me in range(topology.n)]
     network = network or Network(topology, seed=seed)
     return Cluster(workers, network, seed=seed, make=make, **options)
 
@@ -225,7 +225,7 @@ def slow(worker: int, factor: float, at_s: float = 0.0, for_s: float = math.inf)
     """Return a fault that makes a worker's steps take `factor` times as long, for `for_s`."""
 
     def toggle_fault(cluster: Cluster, on: bool) -> None:
-        cluster.slowdown[worker] = factor if on else 1.0
+        cluster.durations.slowdown[worker] = factor if on else 1.0
 
     return _temporary_fault(f"worker {worker} is {factor} times slower", at_s, for_s, toggle_fault)
 

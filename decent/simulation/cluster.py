@@ -5,12 +5,11 @@ depends on the wall clock, and equal seeds give equal runs to the bit.
 """
 
 import heapq
-import itertools
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import numpy as np
 from msgspec.structs import replace
@@ -34,8 +33,6 @@ RETRY_S = 0.1
 TICK_S = 1e-9
 """The shortest sleep of a worker, so that virtual time always advances, in spite of rounding."""
 ABSENT = "its machine is not there"
-ALL_LINES = 2**62
-"""For `make`: the new worker keeps all lines of the ledger."""
 
 
 class Learner(Protocol):
@@ -85,6 +82,51 @@ def step_durations(config: Config, n: int, *, unit: bool = False) -> list[Pace]:
     return [Pace(mean, table.step_jitter, poisson) for mean in means.tolist()]
 
 
+@dataclass
+class StepDurations:
+    """Draws the duration of each worker's steps. Workers take the `paces` in turn."""
+
+    paces: list[Pace]
+    seed: int
+    slowdown: dict[int, float] = field(default_factory=dict)  # worker → factor of its durations
+    _drawn: dict[int, Iterator[float]] = field(default_factory=dict)
+
+    def next_of(self, me: int) -> float:
+        if me not in self._drawn:
+            pace = self.paces[me % len(self.paces)]
+            self._drawn[me] = pace.durations(stream(self.seed, "pace", me))
+        return self.slowdown.get(me, 1.0) * next(self._drawn[me])
+
+
+class LedgerStart(NamedTuple):
+    """How a worker's new process goes on with the ledger of the former one."""
+
+    is_resumed: bool = False  # it will be restored, or will rejoin
+    kept_lines: int | None = None  # None keeps all
+
+
+@dataclass
+class _ProcessState:
+    """What the cluster knows of one worker's process."""
+
+    is_downloading: bool = False
+    is_waiting: bool = False  # for the exchanges of its latest step
+    wake_s: float = math.inf
+    follower: CatchUpPolicy = field(default_factory=CatchUpPolicy)
+
+
+class _EventQueue:
+    """A heap of actions by their time. Those of the same time keep their order."""
+
+    def __init__(self) -> None:
+        self.heap: list[tuple[float, int, Callable[[], object]]] = []
+        self._count = 0
+
+    def push(self, time_s: float, act: Callable[[], object]) -> None:
+        self._count += 1
+        heapq.heappush(self.heap, (time_s, self._count, act))
+
+
 @dataclass(frozen=True)
 class Fault:
     """A function that changes the cluster at the time `at_s`. `decent.testing` has several."""
@@ -102,8 +144,7 @@ class Cluster:
     gradients. With `shares_progress`, slow workers skip steps, so that all end together. The
     `absent` workers are not started.
 
-    `make(me, epoch, lines)` returns a new worker for one that restarts. `lines` is None, or the
-    number of lines of the ledger to keep if the new worker will be restored from a checkpoint.
+    `make(me, epoch, ledger_start)` returns a new worker for one that restarts.
 
     `on_progress(worker)` is called whenever a worker has taken or skipped steps, before it goes on
     to its next step or to the merge.
@@ -124,7 +165,7 @@ class Cluster:
         faults: Iterable[Fault] = (),
         merge: bool = True,
         seed: int = 0,
-        make: Callable[[int, int, int | None], Worker] | None = None,
+        make: Callable[[int, int, LedgerStart], Worker] | None = None,
         shares_progress: bool = False,
         on_progress: Callable[[Worker], object] = lambda worker: None,
         encodes_heartbeats: bool = True,
@@ -133,10 +174,8 @@ class Cluster:
         self._on_progress = on_progress
         self._not_encoded = () if encodes_heartbeats else (m.Beat, m.DeadWorkers)
         self._shares_progress = shares_progress
-        self._followers: dict[int, CatchUpPolicy] = {}
         self.workers = {worker.me: worker for worker in workers}
-        self._downloading: set[int] = set()
-        self._waiting: set[Worker] = set()  # for the exchanges of their latest step
+        self._processes = {me: _ProcessState() for me in self.workers}
         self._make = make
         self.network = network
         self.learner = learner
@@ -145,21 +184,15 @@ class Cluster:
         self.now_s = 0.0
         self.down: dict[int, str] = {}  # worker → cause of its end
         self.died_s: dict[int, float] = {}
-        self.paused: set[int] = set()
-        self.slowdown: dict[int, float] = {}  # worker → factor of its steps' durations
+        self.paused: dict[int, list[Callable[[], None]]] = {}  # worker → its events that wait
+        self.durations = StepDurations(paces or [Pace()], seed)
         self.merges: dict[int, TreeAllReduce] = {}
         self.saved: dict[int, list[Tree]] = {me: [] for me in self.workers}  # checkpoints
         self._awaited: int | None = None  # a worker that has not completed the merge
         self._generation = 0  # increases when all processes are killed
-        self._queue: list[tuple[float, int, Callable[[], object]]] = []
-        self._order = itertools.count()
-        self._wake_s = dict.fromkeys(self.workers, math.inf)
-        self._held: dict[int, list[Callable[[], None]]] = {}  # events of paused workers
-        self._paces = paces or [Pace()]
-        self._seed = seed
-        self._durations: dict[int, Iterator[float]] = {}
+        self._events = _EventQueue()
         for fault in faults:
-            self.at(fault.at_s, lambda fault=fault: fault.act(self))  # type: ignore[misc]
+            self.at(fault.at_s, partial(fault.act, self))
         for me in absent:
             self.kill(me, ABSENT)
         for me in self.alive:
@@ -168,26 +201,25 @@ class Cluster:
                 self.workers[me].membership.on_end(other, ABSENT)
 
     def _start_worker(self, worker: Worker) -> None:
-        me = worker.me
-        if me not in self._durations:
-            pace = self._paces[me % len(self._paces)]
-            self._durations[me] = pace.durations(stream(self._seed, "pace", me))
-        self._followers[me] = CatchUpPolicy()
         worker.start(self.now_s)
         self._after_event(worker)
         self._schedule_next_step(worker)
 
     def at(self, time_s: float, act: Callable[[], object]) -> None:
         """Call `act` at this time."""
-        heapq.heappush(self._queue, (time_s, next(self._order), act))
+        self._events.push(time_s, act)
+
+    def _act_after(self, delay_s: float, worker: Worker, act: Callable[[Worker], None]) -> None:
+        self.at(self.now_s + delay_s, partial(self._act_if_alive, worker, act))
 
     def run(
         self, until_s: float = math.inf, until: Callable[[Cluster], bool] | None = None
     ) -> Cluster:
         """Run to `until_s`, until `until(cluster)` is true, or until all workers are merged."""
         stop = until or Cluster.finished
-        while self._queue and self._queue[0][0] <= until_s and not stop(self):
-            self.now_s, _, act = heapq.heappop(self._queue)
+        events = self._events.heap
+        while events and events[0][0] <= until_s and not stop(self):
+            self.now_s, _, act = heapq.heappop(events)
             act()
         if until_s < math.inf and not stop(self):
             self.now_s = max(self.now_s, until_s)
@@ -216,7 +248,7 @@ class Cluster:
 
     def restart(self, me: int) -> None:
         """Start a new process for the worker, without its state."""
-        self._replace_worker(me, self.workers[me].context.epoch + 1)
+        self._replace_worker(me, self.workers[me].context.epoch + 1, LedgerStart())
         self._start_worker(self.workers[me])
 
     def resume_all(self) -> dict[int, CheckpointSpan]:
@@ -237,7 +269,7 @@ class Cluster:
             self.saved[me] = [tree for tree in self.saved[me] if tree["cut"] <= span.cut]
             tree = self.saved[me][-1]
             lines = tree["ledger"]["lines"] if "ledger" in tree else 0
-            self._replace_worker(me, tree["epoch"], lines)
+            self._replace_worker(me, tree["epoch"], LedgerStart(is_resumed=True, kept_lines=lines))
             self.workers[me].restore(tree)
         for worker in self.workers.values():
             self._start_worker(worker)
@@ -249,7 +281,8 @@ class Cluster:
         In a run that can grow, it may be the first with its number.
         """
         former = self.workers.get(me)
-        self._replace_worker(me, former.context.epoch + 1 if former else 0, ALL_LINES)
+        epoch = former.context.epoch + 1 if former else 0
+        self._replace_worker(me, epoch, LedgerStart(is_resumed=True))
         saved = self.saved.setdefault(me, [])
         worker = self.workers[me]
         worker.rejoin(saved[-1] if saved else None, self.now_s)
@@ -259,25 +292,24 @@ class Cluster:
                 other.membership.overlay.introduce(me)
         self._start_worker(worker)
 
-    def _replace_worker(self, me: int, epoch: int, lines: int | None = None) -> None:
+    def _replace_worker(self, me: int, epoch: int, ledger_start: LedgerStart) -> None:
         """Make a new worker in place of the old one, without starting it."""
         assert self._make is not None
         self.down.pop(me, None)
         self.died_s.pop(me, None)
         self.merges.pop(me, None)
-        self._held.pop(me, None)
-        self.paused.discard(me)
-        self.workers[me] = self._make(me, epoch, lines)
-        self._wake_s[me] = math.inf
+        self.paused.pop(me, None)
+        self.workers[me] = self._make(me, epoch, ledger_start)
+        was_downloading = me in self._processes and self._processes[me].is_downloading
+        self._processes[me] = _ProcessState(was_downloading)
 
     def pause(self, me: int) -> None:
         """Pause a worker's process; its events wait."""
-        self.paused.add(me)
+        self.paused.setdefault(me, [])
 
     def resume(self, me: int) -> None:
         """Let a paused worker continue, with the events that have waited."""
-        self.paused.discard(me)
-        for act in self._held.pop(me, []):
+        for act in self.paused.pop(me, []):
             act()
 
     def total(self) -> np.ndarray[tuple[int, ...], np.dtype[np.float64]]:
@@ -296,29 +328,22 @@ class Cluster:
         """Plan the worker's next step, or let it join the merge after its last one."""
         planned = worker.steps or 0
         progress = worker.run_progress
+        process = self._processes[worker.me]
         if self._shares_progress and not worker.joining:
-            follower = self._followers[worker.me]
-            step = follower.next_step(
-                progress.step, planned, progress.leader_progress(), self.now_s
-            )
-            if worker.me in self._downloading:
-                self._downloading.remove(worker.me)
+            lead = progress.leader_progress()
+            step = process.follower.next_step(progress.step, planned, lead, self.now_s)
+            if process.is_downloading:
+                process.is_downloading = False
                 step = progress.step_to_join_at()
             progress.training = replace(progress.training, ahead=step - worker.context.clock.steps)
         self._on_progress(worker)
         if worker.joining:  # it has no parameters yet
-            self._downloading.add(worker.me)
-            self.at(
-                self.now_s + RETRY_S, lambda: self._act_if_alive(worker, self._schedule_next_step)
-            )
+            process.is_downloading = True
+            self._act_after(RETRY_S, worker, self._schedule_next_step)
         elif self._shares_progress and progress.waits_from_step() <= progress.step < planned:
-            self.at(
-                self.now_s + RETRY_S, lambda: self._act_if_alive(worker, self._schedule_next_step)
-            )
+            self._act_after(RETRY_S, worker, self._schedule_next_step)
         elif self.learner is not None and progress.step < planned:
-            slowdown = self.slowdown.get(worker.me, 1.0)
-            duration_s = slowdown * next(self._durations[worker.me])
-            self.at(self.now_s + duration_s, lambda: self._act_if_alive(worker, self._take_step))
+            self._act_after(self.durations.next_of(worker.me), worker, self._take_step)
         elif planned and progress.step >= planned and self.merging:
             vector = worker.slots.array[0]
             weight = self.weights[worker.me % len(self.weights)]
@@ -330,12 +355,12 @@ class Cluster:
         try:
             worker.refresh(self.now_s)
         except ParametersLocked:  # the previous step has not finished
-            self.at(self.now_s + RETRY_S, lambda: self._act_if_alive(worker, self._take_step))
+            self._act_after(RETRY_S, worker, self._take_step)
             return
         with worker.context.instrument.measured_step():
             self.learner(worker)
         worker.advance(worker.context.clock.steps + 1, self.now_s)
-        self._waiting.add(worker)
+        self._processes[worker.me].is_waiting = True
 
     def _act_if_alive(self, worker: Worker, act: Callable[[Worker], None]) -> None:
         """Call `act` unless the worker is dead or replaced; if it is paused, the call waits."""
@@ -343,12 +368,13 @@ class Cluster:
         if me in self.down or self.workers[me] is not worker:
             return
         if me in self.paused:
-            self._held.setdefault(me, []).append(lambda: self._act_if_alive(worker, act))
+            self.paused[me].append(partial(self._act_if_alive, worker, act))
             return
+        process = self._processes[me]
         try:
             act(worker)
-            if worker in self._waiting and not worker.wait.is_open:
-                self._waiting.remove(worker)
+            if process.is_waiting and not worker.wait.is_open:
+                process.is_waiting = False
                 self._schedule_next_step(worker)
             if worker.context.fatal is not None:
                 raise worker.context.fatal
@@ -374,14 +400,14 @@ class Cluster:
                 self.at(time_s, partial(self._deliver_packet, arriving, self._generation))
         worker.outbox.clear()
         wake_s = max(worker.wake_s(), self.now_s + TICK_S)
-        if wake_s < self._wake_s[worker.me]:
-            self._wake_s[worker.me] = wake_s
+        if wake_s < self._processes[worker.me].wake_s:
+            self._processes[worker.me].wake_s = wake_s
             self.at(wake_s, lambda: self._wake_worker(worker, wake_s))
 
     def _wake_worker(self, worker: Worker, wake_s: float) -> None:
         """Wake the worker, unless it has been replaced or another wake-up has been planned."""
-        if self._wake_s[worker.me] == wake_s and self.workers[worker.me] is worker:
-            self._wake_s[worker.me] = math.inf
+        if self._processes[worker.me].wake_s == wake_s and self.workers[worker.me] is worker:
+            self._processes[worker.me].wake_s = math.inf
             self._act_if_alive(worker, lambda worker: worker.poll(self.now_s))
 
     def _deliver_packet(self, packet: Packet, generation: int) -> None:

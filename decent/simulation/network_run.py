@@ -169,7 +169,7 @@ class NetworkRun(SimulatedRun):
         gradients += (costs.gradients - before.gradients) / machines
         return gradients, sent + ((costs.bytes or 0) - (before.bytes or 0)) / machines
 
-    def _replace_machine(self, me: int, epoch: int, lines: int | None) -> Worker:
+    def _replace_machine(self, me: int, epoch: int, ledger_start: object) -> Worker:
         """Return worker `me` on a new machine, which has nothing of the one before."""
         self._hooks[me].close()
         self.trainers[me].optimizer.state.clear()

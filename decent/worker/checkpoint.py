@@ -20,15 +20,8 @@ A checkpoint is a *tree* of dictionaries, lists, text, numbers and NumPy arrays.
 connection state of the peers, because workers meet again after a restart. It has no copy of the
 schedule, whose draws are repeated instead (see `Agenda`).
 
-The communicator announces in shared memory at which step a checkpoint is due. At the end of that
-step, both processes copy their state in memory, and each writes its part in a thread.
-
 A resumed run has another name on the wire (`run.json` counts the resumptions), so messages of its
-former processes are ignored. A single worker that is restarted has a new epoch, and a fixed rule
-settles the exchanges that were open with its former process. Without a checkpoint it reads a
-neighbour's parameters (`Show`, `Shown`), which changes nothing there. (An exchange with
-coefficients of 0 would send something other than the parameters with DADAO, and pass through the
-codec.)
+former processes are ignored. A single worker that is restarted has a new epoch (see `membership`).
 """
 
 import math

@@ -8,9 +8,8 @@ To bring chunk c from local time t₀ under system P to time t under system Q ta
 T_Q · exp(A_P (t − t₀)) · T_P⁻¹, which is applied to the S rows of the chunk while they are in the
 cache.
 
-Each worker has its own local time, counted in steps. Between two steps it follows the clock, but
-never beyond the end of the current step. Each chunk of the vector drifts on its own clock, and only
-when it is next used, or when a tenth of the momentum is due.
+Each chunk drifts by itself in local time (see `pace`), and only when it is next used, or when a
+tenth of the momentum is due.
 """
 
 import math

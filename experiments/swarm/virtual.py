@@ -119,7 +119,7 @@ class ChurnedRun:
         )
         ChurnReplay(self.cluster, _with_late_starts(churn, start_s))
 
-    def _make_worker(self, me: int, epoch: int = 0, lines: int | None = None) -> Worker:
+    def _make_worker(self, me: int, epoch: int = 0, ledger_start: object = None) -> Worker:
         config = self._config
         learner = Learner(small_problem("images"), LR, config.steps, config.seed, me + 1000 * epoch)
         settings = configured.run_settings(config, learner.vector.size, 4, remote=True)

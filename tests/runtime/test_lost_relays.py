@@ -31,10 +31,10 @@ def test_sockets_of_lost_relays_and_former_peers_are_closed() -> None:
             listed = places[0], places[peer]
             endpoints.find_relays.return_value = Relays(listed, "token", ((), ()))
             connections._use_relays()
-            assert {*connections._tunnels} == {*listed}
+            assert {*connections._relays.tunnels} == {*listed}
             for route in connections._routes_to(peer)[-2:]:
                 connections._connect(Mock(), peer, route)
-                tunnels = connections._tunnels.values()
+                tunnels = connections._relays.tunnels.values()
                 [listener] = [
                     each._listeners[peer][1] for each in tunnels if peer in each._listeners
                 ]

@@ -114,7 +114,7 @@ def test_slow_measuring_leaves_start_and_end_unless_a_number_is_given(
 def test_the_curve_ends_although_the_slowest_worker_fails() -> None:
     settings = ["workers=4", "steps=20", "topology.rate=1", "work.shared=false"]
     simulation = NetworkRun(load("digits", settings), None)
-    simulation.cluster.slowdown[0] = 100.0
+    simulation.cluster.durations.slowdown[0] = 100.0
     simulation.cluster.at(5.0, lambda: simulation.cluster.kill(0))
     simulation.run(lambda statuses: None)
     outcome = simulation.finish(interrupted=False)

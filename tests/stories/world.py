@@ -16,7 +16,7 @@ import numpy as np
 
 from decent import config as configs
 from decent.runtime.shared.network_model import Network
-from decent.simulation.cluster import Cluster, Pace
+from decent.simulation.cluster import Cluster, LedgerStart, Pace
 from decent.topology import Link
 from decent.transport import configured
 from decent.worker import Driver, Packet, Worker
@@ -99,7 +99,7 @@ class Machines(Cluster):
         if worker.ready:
             super()._schedule_next_step(worker)
         else:
-            self.at(self.now_s + 0.1, partial(self._act_if_alive, worker, self._begin_when_ready))
+            self._act_after(0.1, worker, self._begin_when_ready)
 
 
 @dataclass(eq=False)
@@ -180,7 +180,7 @@ class World:
         self.links.partials = defaultdict(dict)
         slowness = [*map(story.slowness, range(story.workers))]
         self.cluster = Machines(
-            [self._make(me) for me in range(story.workers)],
+            [self._make(me, 0, LedgerStart()) for me in range(story.workers)],
             self.links,
             learner=None if story.divided else self._step,
             paces=[Pace(story.step_s * each, 0.05) for each in slowness],
@@ -226,7 +226,7 @@ class World:
             checkpoint_every=story.steps // 4 if story.checkpoints else 0,
         )
 
-    def _make(self, me: int, epoch: int = 0, lines: int | None = None) -> Worker:
+    def _make(self, me: int, epoch: int, start: LedgerStart) -> Worker:
         config = self._config
         dynamics = config.make_dynamics()
         state = dynamics.initial(self._first.copy())
@@ -241,7 +241,7 @@ class World:
             site = Site(steps, steps * self.story.samples(me), steps)
             worker.run_progress.training = Training(steps, data=1 + me, site=site)
         worker.checkpoint = partial(self._checkpoint, worker)  # type: ignore[method-assign]
-        self._present[me] = Life(worker, trace, was_away=lines is not None)
+        self._present[me] = Life(worker, trace, was_away=start.is_resumed)
         self.lives.append(self._present[me])
         return worker
 
@@ -473,7 +473,7 @@ class World:
         self._note_groups()
 
     def _note_groups(self) -> None:
-        awake = {*self.cluster.alive} - self.cluster.paused
+        awake = {*self.cluster.alive} - self.cluster.paused.keys()
         broken = self.links.broken
         graph = nx.empty_graph(awake)
         graph.add_edges_from(

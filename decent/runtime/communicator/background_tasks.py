@@ -57,9 +57,8 @@ class DriftTask:
         elif time >= self.at:
             self.at = self._next_update_time(time)
             for chunk in slots.stale_chunks(time, self._max_age / 2):
-                worker.context.deferred.run(
-                    ("drift", chunk), partial(self._drift_chunks, chunk), now_s
-                )
+                action = partial(self._drift_chunks, chunk)
+                worker.context.deferred.run(("drift", chunk), action, now_s)
                 worker.context.keep_alive()
 
     def _next_update_time(self, time: float) -> float:

@@ -9,7 +9,6 @@ has it.
 
 import os
 import re
-import time
 from collections import defaultdict
 from typing import Literal, NamedTuple
 
@@ -17,11 +16,11 @@ import msgspec
 
 from decent.errors import ConfigError
 from decent.files.worker_log import say
+from decent.runtime.communicator.relays import RelayTunnels
 from decent.runtime.communicator.search import Route, RouteSearch
 from decent.runtime.shared.communicator_process import CommunicatorSpec
 from decent.runtime.shared.endpoints import NOT_STARTED, REMOVED, Endpoint, Endpoints
 from decent.system.resources import is_running
-from decent.transport.tunnels import Tunnels
 from decent.transport.zeromq import LOOPBACK, ReceivedMessage, ZeroMQ
 from decent.worker import Worker
 from decent.worker.peers.members import Members
@@ -40,8 +39,6 @@ CHUNK_ROUND_TRIPS = 40
 """On a full link, TCP may need so many round trips for a chunk. They are added to that time."""
 MORE_REPEATS = 2
 """further lost payloads after which the next connection is given up too"""
-RELAY_S = 300.0
-"""how long a relay may be gone before silent peers behind it count as dead"""
 BUSY_S = 120.0
 """how long a peer on this machine may be silent while its process runs, before the silence counts:
 it may hang"""
@@ -92,12 +89,9 @@ class Connections:
         endpoints.publish(spec.me, self._own)
         self._searches: dict[int, RouteSearch] = defaultdict(RouteSearch)  # by peer
         self._dialled: dict[int, Route] = {}  # the latest connections that we have made
-        self._tunnels: dict[tuple[str, int], Tunnels] = {}  # by host and port of the relay
-        self._owners: dict[tuple[str, int], tuple[int, ...]] = {}  # workers next to each relay
+        self._relays = RelayTunnels(spec, sockets)
         self.removed: set[int] = set()
         """peers whose machines were removed from the run"""
-        self._local: tuple[str, int] | None = None  # where our tunnels connect to our sockets
-        self._relayed: set[int] = set()  # peers that were last heard through a relay
         self._busy_s: dict[int, float] = defaultdict(float)  # excused of a peer's present silence
         self._found: dict[int, int] = {}  # the latest epoch that was reported of each worker
         self._unused_s: dict[int, float] = {}  # since when a dialled worker is no peer
@@ -108,7 +102,7 @@ class Connections:
         self._not_started = set[int]()  # the peers that were given up for that
 
     def close(self) -> None:
-        for tunnels in self._tunnels.values():
+        for tunnels in self._relays.tunnels.values():
             tunnels.close()
 
     def check(self, worker: Worker, now_s: float) -> list[ConnectionEvent]:
@@ -116,7 +110,8 @@ class Connections:
 
         Peers that never connected are given up if their supervisor says that they will not come.
         """
-        self._has_members = worker.membership.overlay is not None
+        overlay = worker.membership.overlay
+        self._has_members = overlay is not None
         passed_s = now_s - self._checked_s
         is_eager = now_s < self._eager_until_s and len(worker.peers) <= FEW_PEERS
         # The first call is not eager, because a greeting would lack training's first report.
@@ -126,8 +121,8 @@ class Connections:
         self._checked_s = now_s
         self._findings = []
         self._use_relays()
-        if worker.membership.overlay is not None:
-            self._compare_with_launchers(worker.membership.overlay.members)
+        if overlay is not None:
+            self._compare_with_launchers(overlay.members)
             self._hang_up_on_former_peers(worker, now_s)
         for peer in worker.peers.values():
             if self._give_up_if_gone(worker, peer):
@@ -167,7 +162,7 @@ class Connections:
                 self._unused_s.pop(peer, None)
             elif now_s > self._unused_s.setdefault(peer, now_s) + self._spec.settings.limits.dead_s:
                 self._sockets.hang_up(peer)
-                self._close_tunnel_to(peer)
+                self._relays.forget(peer)
                 del self._dialled[peer], self._unused_s[peer]
                 self._searches.pop(peer, None)
 
@@ -183,10 +178,8 @@ class Connections:
     def _give_up_if_gone(self, worker: Worker, peer: Peer) -> bool:
         """Give up a peer that will never start or was removed. Return whether it is gone."""
         is_awaited = peer.state == "expected" or not (peer.has_sent_hello or peer.state == "dead")
-        if (
-            worker.membership.overlay is not None
-            and worker.membership.overlay.members.record_of(peer.id).epoch >= 0
-        ):
+        overlay = worker.membership.overlay
+        if overlay is not None and overlay.members.record_of(peer.id).epoch >= 0:
             is_awaited = False  # its record may have come before its endpoint
         is_remote = bool(self._spec.here) and peer.id not in self._spec.here
         if self._spec.settings.limits.sites and peer.state == "dead" and not is_remote:
@@ -220,11 +213,9 @@ class Connections:
         if self._is_busy_local_peer(peer):
             self._busy_s[peer.id] += excuse.silence_s
             self._findings.append(excuse)
-        elif self._lacks_relay(peer.id):
+        elif self._relays.explains_silence(peer.id):
             self._findings.append(excuse)
-            self._searches[peer.id].on_answer(
-                now_s
-            )  # keep the route: it works when the relay is back
+            self._searches[peer.id].on_answer(now_s)  # its route works when the relay is back
         return self.dial(worker, peer.id, now_s)
 
     def _repeats_in_queue(self, peer: Peer) -> int:
@@ -266,21 +257,17 @@ class Connections:
     def _connect(self, worker: Worker, peer: int, route: Route) -> bool:
         """Connect to a peer. Return False if its address is invalid."""
         self._dialled[peer] = route
-        self._close_tunnel_to(peer)
+        self._relays.forget(peer)
         address = route.address
         if route.relayed:
             host, _, port = address.rpartition(":")
-            address = self._tunnels[host, int(port)].address_of(peer)
+            address = self._relays.tunnels[host, int(port)].address_of(peer)
         try:
             self._sockets.dial(peer, address, route.key)
         except ConfigError as error:  # not final, as it may publish another address
             worker.membership.on_refusal(peer, str(error), final=False)
             return False
         return True
-
-    def _close_tunnel_to(self, peer: int) -> None:
-        for tunnels in self._tunnels.values():
-            tunnels.forget(peer)
 
     def uses_relay(self, peer: int) -> bool:
         """Return whether the latest connection to a peer is through a relay. If it is closed, the
@@ -306,8 +293,7 @@ class Connections:
             return [WAIT, *direct] if self._has_members else []  # it may not know of this worker
         if endpoint.outside:
             direct.append(Route(endpoint.outside, key))
-        places = sorted(self._tunnels, key=lambda place: self._relay_sort_key(place, peer))
-        relayed = [Route(f"{host}:{port}", key, relayed=True) for host, port in places]
+        relayed = self._relays.routes_to(peer, key)
         if peer < spec.me:
             return [*direct, WAIT, *relayed]
         return [WAIT, *direct, *relayed]
@@ -324,35 +310,11 @@ class Connections:
         relays = self._endpoints.find_relays()
         if not relays.places:  # the list could not be read
             return
-        for place in self._tunnels.keys() - relays.places:
-            self._tunnels.pop(place).close()
-            del self._owners[place]
-        for place, owners in zip(relays.places, relays.owners, strict=False):
-            self._owners[place] = owners
-            if place not in self._tunnels:
-                if self._local is None:
-                    self._local = self._sockets.listen_locally()
-                self._tunnels[place] = Tunnels(
-                    place, relays.token, self._spec.settings.run, self._spec.me, self._local
-                )
-        others = [each for place, each in self._tunnels.items() if not self._is_own_relay(place)]
-        seen = next((each.outside for each in others if each.outside), "")
-        outside = self._public_address(seen)
+        self._relays.use(relays)
+        outside = self._public_address(self._relays.outside)
         if outside and not self._own.outside:
             self._own = msgspec.structs.replace(self._own, outside=outside)
             self._endpoints.publish(self._spec.me, self._own)
-
-    def _relay_sort_key(self, place: tuple[str, int], peer: int) -> tuple[bool, ...]:
-        """Return a sort key that puts first the relay most likely to reach `peer`.
-
-        A peer always listens at its own relay, but it may not reach ours.
-        """
-        is_gone = bool(self._tunnels[place].gone_s)
-        return is_gone, peer not in self._owners[place], self._is_own_relay(place)
-
-    def _is_own_relay(self, place: tuple[str, int]) -> bool:
-        """Return whether the relay at a host and port is that of this machine."""
-        return self._spec.me in self._owners[place]
 
     def _public_address(self, announced: str) -> str:
         """Convert HOST or HOST:PORT to a tcp:// address; "" if invalid or this worker's own."""
@@ -362,32 +324,15 @@ class Connections:
         address = f"tcp://{found[1]}:{found[2] or self._port}"
         return "" if split_address(address) == (self._host, self._port) else address
 
-    def _lacks_relay(self, peer: int) -> bool:
-        """Return whether a recent outage of the relay servers may explain a peer's silence.
-
-        Relays on the two machines themselves do not count: if the peer's is gone, so is the peer.
-        """
-        ends = {self._spec.me, peer}
-        gone_s = [
-            each.gone_s
-            for place, each in self._tunnels.items()
-            if ends.isdisjoint(self._owners[place])
-        ]
-        if peer not in self._relayed or not gone_s or not all(gone_s):
-            return False
-        return time.perf_counter() < max(gone_s) + RELAY_S
-
     def log_route_change(self, worker: Worker, peer: int, arrival: ReceivedMessage) -> None:
         """Log when a peer's messages, such as `arrival`, switch between direct and relayed."""
         relayed = self._is_relayed(arrival)
-        if relayed == (peer in self._relayed) or peer in self._spec.here or not self._tunnels:
+        relays = self._relays
+        if relayed == (peer in relays.relayed) or peer in self._spec.here or not relays.tunnels:
             return
-        if relayed:
-            self._relayed.add(peer)
-        else:
-            self._relayed.discard(peer)
-        worker.context.stats.relayed = sorted(self._relayed)
-        worker.context.stats.relays = len(self._relayed)
+        relays.relayed ^= {peer}
+        worker.context.stats.relayed = sorted(relays.relayed)
+        worker.context.stats.relays = len(relays.relayed)
         worker.context.trace("connected", peer=peer, relayed=relayed)
         way = "through a relay" if relayed else "directly"
         say(f"worker {self._spec.me}: connected to worker {peer} {way}")
@@ -397,7 +342,7 @@ class Connections:
         connection then comes from our own tunnel."""
         if arrival.dialled is None:
             is_local = arrival.host.removeprefix("::ffff:") == LOOPBACK
-            return is_local and any(each.has_accepted for each in self._tunnels.values())
+            return is_local and any(each.has_accepted for each in self._relays.tunnels.values())
         return self._dialled[arrival.dialled].relayed
 
 

@@ -4,9 +4,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from decent.schedule.readings import Neighbour, Reading
-from decent.topology import Topology
 from decent.topology.healing import HealingGraph
 from decent.worker.contacts.history import ContactHistory
+from decent.worker.means.trees import Graph
 from decent.worker.peers.peer import Peers
 from decent.worker.progress import ProgressTracker
 
@@ -14,17 +14,21 @@ from decent.worker.progress import ProgressTracker
 @dataclass(frozen=True)
 class Observer:
     me: int
-    graph: Topology | HealingGraph
+    graph: Graph
     peers: Peers
     progress: ProgressTracker
     history: ContactHistory
 
     def read(self, name: Reading) -> dict[Any, Any]:
-        if name == "values":
-            return self.progress.values
-        if name == "neighbours":
-            return self._neighbours()
-        return self._living_graph() if name == "graph" else self._losses()
+        match name:
+            case "values":
+                return self.progress.values
+            case "neighbours":
+                return self._neighbours()
+            case "graph":
+                return self._living_graph()
+            case "losses":
+                return self._losses()
 
     def _neighbours(self) -> dict[int, Neighbour]:
         peers = (self.peers[each] for each in self.peers.neighbours)

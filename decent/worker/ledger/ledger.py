@@ -84,9 +84,7 @@ class ChunkAccounts(Checkpointed):
         self._stepped = stepped
         self.kept = {chunk: row for row, chunk in enumerate(kept)}
         self.conserved = _time_invariant_projection(slots.system)
-        self.latest: dict[
-            int, MixedChunk
-        ] = {}  # chunk → its last exchange, until that has an entry
+        self.latest: dict[int, MixedChunk] = {}  # each chunk's last exchange, until its entry
         self._known_system = slots.system
         self.reopen()
 
@@ -226,9 +224,8 @@ class Ledger(Instrument):
         self._record = record
         self._kept = kept
         self._stepped = stepped
-        self._exchanges: dict[
-            tuple[int, bool], entries.ExchangeEntry
-        ] = {}  # (peer, initiator) → latest
+        self._exchanges: dict[tuple[int, bool], entries.ExchangeEntry] = {}
+        """the latest, by peer and by whether this worker has started it"""
         self._updates: dict[tuple[int, int], entries.Updates] = {}  # the latest, by root and origin
         self._closed = resumed
         self._written = written

@@ -1,4 +1,4 @@
-"""The exchange between two workers: its protocol, the mixing of values, and the codecs.
+"""The exchange between two workers: its protocol, and the mixing of values.
 
     initiator i                                responder j
       snapshot m_i[c]   ── Request(seq, c) ──▶   at once: Δ = m_i − m_j[c]; slots += b·Δ
@@ -17,9 +17,6 @@
 - If a peer dies, chunks that were mixed stay mixed at both ends, and a chunk in transit counts as
   not mixed at the initiator.
 
-One exchange at a time per edge. Two overlapping exchanges act twice on the same difference, and
-momentum turns that into divergence on slow links.
-
 On one machine, values are read where they are. Workers map each other's row 0 and a few buffers for
 reading. The request has no values (`Look`): the responder reads them in place, mixes its half,
 writes the difference into its buffer, and answers with the location. The values may change while
@@ -30,10 +27,4 @@ goes through sockets.
 Each value is read from memory once. Memory limits the speed of an exchange on one machine, not
 arithmetic. So a chunk is decoded, subtracted, checked and added in blocks that fit into the
 processor's cache. If a later block is not finite, the earlier ones are subtracted again.
-
-The momentum η of A²CiD² assumes the planned exchange rates. Each worker compares the exchanges it
-completed with the planned ones and scales η by that ratio, and by up to another half if an exchange
-takes as long as the time between two of them. Otherwise the momentum overshoots. Schedules with an
-intensity have a clock of their own, by which both planned and achieved exchanges are counted. So a
-window with five times the rate has five times the momentum at once.
 """

@@ -1,9 +1,6 @@
 """The protocol of the exchange between two workers, which goes chunk by chunk. No I/O.
 
-The package describes it: the initiator's request has its values, the responder mixes
-them and replies with the difference that it has mixed, and both ends use the same difference. If
-the responder can read the initiator's live values (on the same machine), the request has no values,
-and asks it to look at them. A repeated request always has the values.
+The package's docstring describes it. A repeated request has the values even on one machine.
 
 An edge carries one exchange at a time, whichever end started it. Two that overlap would both use
 the same difference, and momentum would turn that into divergence on slow links. If both ends start

@@ -79,8 +79,8 @@ class ChunkMixer(Checkpointed):
         """Average our chunk with the one in a peer's request, and return the reply's payload.
 
         The payload is the difference that was mixed, or our own encoded values if the codec is
-        lossy. Raise ProtocolError if the chunk cannot be mixed, and Overwritten if its payload is
-        gone. Then nothing has changed.
+        lossy. Raise ProtocolError if the chunk cannot be mixed, and PayloadOverwritten if its
+        payload is gone. Then nothing has changed.
         """
         request = packet.message
         payload = packet.payload
@@ -112,8 +112,8 @@ class ChunkMixer(Checkpointed):
     def apply(self, packet: m.Packet, ours: EncodedChunk | None, mix: Mix) -> float:
         """Apply the peer's reply to our chunk, and return the squared distance between the two.
 
-        `ours` is what we sent. Raises ProtocolError for an invalid payload, and Overwritten if the
-        payload is gone.
+        `ours` is what we sent. Raises ProtocolError for an invalid payload, and PayloadOverwritten
+        if the payload is gone.
         """
         reply = packet.message
         payload = packet.payload

@@ -1,4 +1,8 @@
-"""How a worker reads the parameters of its peers, if it has none or its own are behind."""
+"""How a worker reads the parameters of its peers, if it has none or its own are behind.
+
+An exchange with coefficients of 0 would not do: it would pass through the codec, and with DADAO it
+would send something other than the parameters.
+"""
 
 import math
 from collections import deque
