@@ -156,7 +156,7 @@ def test_news_of_an_old_restart_leave_nobody_out_of_the_merge(
     on_hello = Membership.on_hello
 
     def greet_late(self: Membership, hello: Hello) -> None:
-        if self.reductions or (hello.src, hello.epoch, hello.dst) != (3, 1, 2):
+        if self.events.reductions or (hello.src, hello.epoch, hello.dst) != (3, 1, 2):
             on_hello(self, hello)
 
     monkeypatch.setattr(Membership, "on_hello", greet_late)
