@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from torch import nn
 
-from decent.user_scripts.loaders import LoaderUsage
+from decent.user_scripts.loaders.usage import LoaderUsage
 from decent.user_scripts.losses.batch_norm import LEAST_FOR_FLAT_NORM, LEAST_FOR_NORM
 
 FINE = 4
@@ -37,7 +37,7 @@ class FrameworkInfo:
     first_step: int | None = None
     """that of a checkpoint which it has loaded"""
     accumulated: int = 1
-    """the batches of a step, if it can leave some out (see `ScriptTraining.own_batches`)"""
+    """the batches of a step, if it can leave some out (see `StepShare.own_batches`)"""
     prefers_batch: bool = False
     """whether the script can notice that"""
     can_skip: bool = False
@@ -45,9 +45,9 @@ class FrameworkInfo:
     kept: dict[str, Any] = field(default_factory=dict)
     """objects for decent's checkpoints"""
     named: dict[str, Any] = field(default_factory=dict)
-    """objects whose states a worker takes over when it catches up (see `handover`)"""
+    """objects whose states a worker takes over when it fast-forwards (see `handover`)"""
     best_models: Callable[[], list[Path]] = list
-    """returns the files of its best model, which it does not save while it catches up"""
+    """returns the files of its best model, which it does not save while it fast-forwards"""
     scaler: Any = None
     """the GradScaler that was used last"""
 
@@ -116,9 +116,9 @@ def choose_step_split(
     is_counted = adds_batches or any(each.whole_because for each in sources)
     if accumulated < 2 or has_groups or is_counted or (prefers_batch and len(sources) != 1):
         return by_batch
-    pieces = by_batch.items // by_batch.least
-    is_finer = accumulated >= min(pieces, FINE * workers)
-    if by_batch.way is SplitMode.NOTHING or (is_finer and (pieces < workers or not prefers_batch)):
+    parts = by_batch.items // by_batch.least
+    is_finer = accumulated >= min(parts, FINE * workers)
+    if by_batch.way is SplitMode.NOTHING or (is_finer and (parts < workers or not prefers_batch)):
         return StepSplit(SplitMode.ACCUMULATION, accumulated)
     return by_batch
 

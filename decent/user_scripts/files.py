@@ -3,8 +3,8 @@
 A plain script does not ask whether it is the main process. So the other workers translate each path
 where it leaves Python, for the system, a compiled library or a command: they write to a *hidden*
 folder of their own, and read from there first (`decent.files.hidden`). The main process does that
-too while it catches up. Of the files that it has written then, it gets those back that it asks for
-later, unless they are logs or exist already.
+too while it fast-forwards. Of the files that it has written then, it gets those back that it asks
+for later, unless they are logs or exist already.
 
 A compiled library that is not listed here writes to the real path. For its sake, a worker that
 makes a folder waits until the main process has made the real one.
@@ -138,7 +138,7 @@ class OwnFiles:
         self._is_on = not is_main
 
     def hide_writes(self, is_hidden: bool, only_binary: bool = False) -> None:
-        """Redirect the main process's file writes while it catches up."""
+        """Redirect the main process's file writes while it fast-forwards."""
         if self._is_main:
             self._is_on = is_hidden
             self._real_texts = set() if only_binary else None
@@ -179,7 +179,7 @@ class OwnFiles:
                     shutil.move(own, real)
             self.keep_missing()
 
-    def unchanged_since_catching_up(self) -> list[Path]:
+    def unchanged_since_fast_forward(self) -> list[Path]:
         """Put the missing files without a number in place. Return all that still date from then."""
         for real in [*self._missing]:
             if not re.search(r"\d", os.path.relpath(real)):

@@ -93,7 +93,7 @@ class AttachedGossip(Gossip):
 
     @property
     def scales_rates(self) -> bool:
-        """True if all optimizers are Adam-like, and need the factor of `attached.step_size`."""
+        """True if all optimizers are Adam-like, and need the factor of `step_size.py`."""
         if self.world.config.has_sites:  # their method sets the step size
             return False
         is_allowed = (
@@ -221,29 +221,25 @@ class AttachedGossip(Gossip):
         are those that train.
         """
         own = self._state.progress.announced_data_fingerprint
-        jobs = {}
-        for worker, (is_dead, _, report) in self._state.progress.neighbours.items():
-            if report and report.training.data == own and (part := report.training.part):
-                trains = part.share > 0 and not is_dead
-                counts = trains if self.world.rejoins else not report.since
-                if counts and part.stage is not PartStage.OBSERVING:  # it may yet start again
-                    jobs[worker] = part.job
-        return jobs
+        return {
+            worker: part.job
+            for worker, data, part in self._comparable_peers(self.world.rejoins)
+            if data == own and part.stage is not PartStage.OBSERVING  # it may yet start again
+        }
 
     def jobs_at_start(self, is_late: bool) -> dict[int, Job]:
         """Return the jobs of all peers, or for a worker that `is_late`, of those that train."""
-        jobs = {}
-        for worker, (is_dead, _, report) in self._state.progress.neighbours.items():
-            part = report.training.part if report else None
-            if (
-                report
-                and part
-                and (part.share > 0 and not is_dead if is_late else not report.since)
-            ):
-                jobs[worker] = part.job
-        return jobs
+        return {worker: part.job for worker, _, part in self._comparable_peers(is_late)}
 
-    def trained_slices(self) -> Iterator[tuple[int, Sequence[Slices]]]:
+    def _comparable_peers(self, is_late: bool) -> Iterator[tuple[int, int, Part]]:
+        """Yield the data and the part of each peer that began the run, or if `is_late`, trains."""
+        for worker, (is_dead, _, report) in self._state.progress.neighbours.items():
+            if report and (part := report.training.part):
+                trains = part.share > 0 and not is_dead
+                if trains if is_late else not report.since:
+                    yield worker, report.training.data, part
+
+    def trained_parts(self) -> Iterator[tuple[int, Sequence[Slices]]]:
         """Yield what each peer with the same data has last trained on, also if it is dead."""
         own = self._state.progress.announced_data_fingerprint
         for worker, (_, _, report) in self._state.progress.neighbours.items():
@@ -271,8 +267,8 @@ class AttachedGossip(Gossip):
         """Show at which step the present pass over the data ends; 0 if that is not known."""
         self._reporter.status["epoch_end"] = step
 
-    def show_catching_up(self, text: str) -> None:
-        """Show how far this worker has caught up; an empty text if it has arrived."""
+    def show_fast_forward(self, text: str) -> None:
+        """Show how far the fast-forward has come; an empty text if it has arrived."""
         self._reporter.status["catching_up"] = text
 
     def show_speedup(self, times_s: tuple[float, float] | None, lost: dict[str, float]) -> None:

@@ -107,7 +107,7 @@ def _observe_optimizers(script: ScriptObserver) -> None:
         original(scaler, scaler.get_scale() if keeps_scale else new_scale)
 
     def watch(original: Any, scheduler: Any, metrics: Any, *more: Any, **options: Any) -> Any:
-        if script.is_catching_up:
+        if script.is_fast_forwarding:
             return None
         return original(scheduler, script.mean_over_workers(float(metrics)), *more, **options)
 
@@ -124,7 +124,7 @@ def _observe_losses(script: ScriptObserver) -> None:
         if script.skip_backward():
             return
         # Later calls with gradients of their own continue the backward pass of a loss.
-        is_first = script.is_observed and script.backward_calls_on_batch == 0
+        is_first = script.is_observed and script.backward.calls_on_batch == 0
         loss = _as_one_loss(tensors, grad_tensors) if grad_tensors is None or is_first else None
         if loss is None:
             original(tensors, grad_tensors, *more, **options)
@@ -214,15 +214,16 @@ def _observe_models(script: ScriptObserver) -> None:
         return original(module, mode)
 
     def save(original: Any, obj: Any, *arguments: Any, **options: Any) -> Any:
+        training = script.lifecycle.training
         if isinstance(obj, nn.Module):
             script.before_eval_or_save(obj, saves=True)
-        elif script.training is not None and script.training.is_saved:  # as of each step's state
+        elif training is not None and training.averaging.is_saved:  # as of each step's state
             script.before_eval_or_save(None, saves=True)
         return original(obj, *arguments, **options)
 
     def convert(original: Any, module: nn.Module, function: Any, *more: Any, **options: Any) -> Any:
         first = None if torch.compiler.is_compiling() else next(module.parameters(), None)
-        if type(first) is nn.Parameter and script.training is not None:
+        if type(first) is nn.Parameter and script.lifecycle.training is not None:
             probe = function(first.new_empty(0))
             if (probe.dtype, probe.device) != (first.dtype, first.device):
                 script.before_eval_or_save(module, saves=True)
@@ -230,7 +231,7 @@ def _observe_models(script: ScriptObserver) -> None:
 
     def load(original: Any, *arguments: Any, **options: Any) -> Any:
         result = save(original, *arguments, **options)
-        script.compare_with_merged()  # the model may be freed before the script ends
+        script.lifecycle.compare_with_merged()  # the model may be freed before the script ends
         return result
 
     def collect(original: Any, *arguments: Any, **options: Any) -> Any:

@@ -46,7 +46,7 @@ def after_lack_of_memory(size: int, first_pass: int) -> PartLimits | None:
 def after_smaller_batch(size: int, whole: int, tried: Mapping[int, int]) -> PartLimits:
     """Return the limits for a script that has settled on batches of `size`, in place of `whole`.
 
-    `tried` is `LoaderTracker.tried`. Its passes before the one with `whole` will fail again, as
+    `tried` is `TrainingStart.tried`. Its passes before the one with `whole` will fail again, as
     they have at the peers.
     """
     failed = min(each for each in tried if each > size)

@@ -32,6 +32,8 @@ class ScriptModel:
 
     def __init__(self, learnable: Sequence[Tensor], known: Sequence[nn.Module] = ()) -> None:
         self.learnable = [*learnable]
+        self.kinds = [(each.dtype, each.device) for each in learnable]
+        """as they are during the training"""
         self._ids = {id(each) for each in learnable}
         modules, loose = _find_owning_modules(learnable, known)
         if loose:
@@ -39,7 +41,7 @@ class ScriptModel:
             modules += found
         self.references = [*map(ref, modules)]
         """weak, because the script may delete its model to free the memory"""
-        self._main = {id(each) for module in modules for each in self._large_parts_of(module)}
+        self._main = {id(each) for module in modules for each in self._large_submodules_of(module)}
         copies: dict[int, Any] = {}
         outlines = [self._copy_sharing_tensors(each, copies) for each in modules]
         if loose:
@@ -62,7 +64,7 @@ class ScriptModel:
     def _learnable_ids_in(self, module: nn.Module) -> set[int]:
         return self._ids & {id(each) for each in module.parameters()}
 
-    def _large_parts_of(self, module: nn.Module) -> list[nn.Module]:
+    def _large_submodules_of(self, module: nn.Module) -> list[nn.Module]:
         half = len(self._learnable_ids_in(module)) / 2
         return [each for each in module.modules() if len(self._learnable_ids_in(each)) >= half]
 
@@ -70,7 +72,7 @@ class ScriptModel:
         """Return whether `module` is a trained model, or a submodule that makes up most of one."""
         return id(module) in self._main
 
-    def has_part(self, module: nn.Module | None) -> bool:
+    def has_learnable(self, module: nn.Module | None) -> bool:
         """Return whether `module` has any of the learnable parameters."""
         return module is not None and any(id(each) in self._ids for each in module.parameters())
 

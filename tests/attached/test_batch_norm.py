@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from decent.user_scripts.choice import SplitMode, choose_step_split
-from decent.user_scripts.loaders import LoaderUsage
+from decent.user_scripts.loaders.usage import LoaderUsage
 from decent.user_scripts.losses.tracker import LossTracker
 
 

@@ -14,8 +14,8 @@ from torch.utils.data import DataLoader
 from decent.observe.sooner import describe_speedup
 from decent.system import LINUX
 from decent.user_scripts.agreement import StepAgreement
-from decent.user_scripts.loaders import LoaderTracker
-from decent.user_scripts.samplers import width_of
+from decent.user_scripts.loaders.passes import LoaderTracker
+from decent.user_scripts.loaders.samplers import width_of
 from decent.worker.parts.chooser import PartChooser, TimedStep
 from decent.worker.parts.positions import PeerPosition
 from decent.worker.parts.slices import WHOLE, PartSizes

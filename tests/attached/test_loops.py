@@ -284,7 +284,7 @@ def test_a_friend_gets_the_same_files(
         project.check_exit(inviter, 0)
     project.run.check_merged([0, 1])
     steps = [each["steps"] for each in project.run.summary["workers"]]
-    assert steps == [len(both.alone.noted("read"))] * 2  # those of catching up are not computed
+    assert steps == [len(both.alone.noted("read"))] * 2  # those of a fast-forward are not computed
     parts = [each for each in both.together.noted("read") if len(each) > 2]  # 2: it has no part
     assert sum(map(len, parts)) < 1.1 * both.alone.read().total()
     for each in (project, friend):
@@ -301,7 +301,7 @@ def test_the_others_take_the_part_of_a_killed_worker(project: Project) -> None:
     assert sum(len(both.together.noted("read", each)[-1]) for each in (0, 2)) == 8
 
 
-def test_a_restarted_worker_catches_up(project: Project) -> None:
+def test_a_restarted_worker_fast_forwards(project: Project) -> None:
     long = changed(PLAIN, "range(3)", "range(14)", "or 3 *", "or 14 *")
     both = Comparison(project, KILLED + long)
     run = both.run_together(2, "runtime.restarts=1")

@@ -11,7 +11,7 @@ from real.runs import Project
 from real.test_hosts import run_of, start_host
 
 from decent.launcher.rendezvous import RendezvousAddress
-from decent.user_scripts import overlap
+from decent.user_scripts.training import overlap
 from decent.worker.parts.chooser import PartChooser, TimedStep
 from decent.worker.parts.slices import PartSizes
 from decent.worker.wire.messages import Offer
@@ -196,12 +196,12 @@ def test_a_model_is_compiled_once_unless_the_script_wants_fixed_shapes(project: 
 
 TESTS_AT_THE_END = """
 import time, torch
-from decent.user_scripts import training
+from decent.user_scripts.training import timing
 from decent.worker.parts.speedup import Speedup
 
 # Whether the steps give an estimate depends on the load. Here they have saved 100 s.
 Speedup.estimate = lambda self, now_s, _: (now_s - self._began_s, now_s - self._began_s + 100)
-training.DISTURBED = float("inf")
+timing.DISTURBED = float("inf")
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
 began_s = None

@@ -1,4 +1,4 @@
-"""A script that catches up gets its recorded numbers, tensors, models and logs back."""
+"""A script that fast-forwards gets its recorded numbers, tensors, models and logs back."""
 
 import copy
 import pickle

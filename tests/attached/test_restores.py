@@ -5,7 +5,7 @@ from real.runs import Project
 
 from attached.compare import Comparison
 from attached.test_loops import changed, press_ctrl_c_at
-from decent.user_scripts.restores import RestoreDetector
+from decent.user_scripts.training.restores import RestoreDetector
 
 START = """
 import copy, torch, toy

@@ -8,7 +8,7 @@ from real.runs import Project
 from attached.compare import Comparison
 from attached.test_loops import AT_BATCH, PLAIN, changed
 from decent.runtime.shared.waiting import IF_STUCK
-from decent.user_scripts.division import STALLED
+from decent.user_scripts.division.waits import STALLED
 
 pytestmark = pytest.mark.real
 IMPATIENT = """

@@ -3,6 +3,7 @@
 - `stages.py`: how far it has to go
 - `repeats.py`: makes the steps until then cheap
 - `past.py`: gives it the numbers that the script has read in those steps
+- `replay.py`: when those are recorded, and when they are replayed
 - `handover.py`, `held_tensors.py`: the states that it takes from a peer or a checkpoint at the end
 - `writes.py`: which of its files are real meanwhile
 - `saved_models.py`: fetches the models that were saved without it, such as the best one

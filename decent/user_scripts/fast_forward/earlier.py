@@ -1,7 +1,7 @@
 """Pass through the trainings of a script that came before the one that it resumes.
 
 A script begins another training when it unfreezes layers, or makes a new optimizer. The last state
-of the one before is then stored, with its past. A resumed script catches up with that state alone,
+of the one before is then stored, with its past. A resumed script fast-forwards to that state alone,
 and has the merged model of that training meanwhile.
 """
 

@@ -7,8 +7,9 @@ as MessagePack with safetensors, never as a pickle.
 
 import zlib
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Any
 from weakref import ref
@@ -79,6 +80,34 @@ class State(msgspec.Struct, array_like=True):
             values = decode(zlib.decompressobj().decompress(content, len(content) + MOST_BYTES))
             return msgspec.convert(values, cls)
         return None
+
+
+@dataclass
+class SavedTrainingState:
+    """The script's state, and the reason for undivided batches, as stored in a checkpoint."""
+
+    rates: list[float] = field(default_factory=list)
+    whole_because: str = ""
+    state: State | None = None
+    """None in checkpoints before format 9, which have only the `rates`"""
+    complete: Callable[[State], State] = lambda state: state
+    """adds to `state` what only checkpoints need"""
+
+    def state_dict(self) -> dict[str, Any]:
+        state = self.complete(self.state) if self.state else None
+        return {
+            "rates": self.rates,
+            "whole_because": self.whole_because,
+            "state": msgspec.structs.replace(state, tensors=[]).encode() if state else b"-",
+            "tensors": state.tensors if state else [],  # which torch writes without a copy
+        }
+
+    def load_state_dict(self, stored: dict[str, Any]) -> None:
+        self.rates = stored.get("rates", [])
+        self.whole_because = stored.get("whole_because", "")
+        self.state = State.decode(stored.get("state", b""))
+        if self.state is not None:
+            self.state.tensors = stored.get("tensors", [])
 
 
 class NamedStates:

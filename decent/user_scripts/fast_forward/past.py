@@ -1,7 +1,7 @@
 """Record the numbers that a script reads from tensors, and give them to it again.
 
 A script's best loss, patience and history are computed from these numbers. So if it reads the same
-ones while it catches up, its variables come out as they were.
+ones while it fast-forwards, its variables come out as they were.
 
 Each step has a *row* with the values that were read after it, by *place*. A place is a line of the
 script, so reads that only some workers make, as for printing, do not shift the others.

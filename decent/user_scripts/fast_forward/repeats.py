@@ -1,4 +1,4 @@
-"""Make the steps cheap through which a script passes while it catches up.
+"""Make the steps cheap through which a script passes while it fast-forwards.
 
 Its model stands still meanwhile. So a test gets the batches and the outputs that it has had before,
 which are the true ones. A training step, which has no effect, gets the output of the first such
@@ -18,7 +18,7 @@ from torch.utils._pytree import TreeSpec, tree_flatten, tree_leaves, tree_unflat
 from torch.utils.data import DataLoader
 
 from decent.model.memory import digest_tensors, has_storage
-from decent.user_scripts.loaders import WITHOUT_PROCESSES
+from decent.user_scripts.loaders.samplers import WITHOUT_PROCESSES, with_settings
 from decent.user_scripts.random_numbers import random_digests
 
 ROOM = 1 << 29
@@ -102,12 +102,8 @@ class RepeatedSteps:
         """Return an iterator over a test's `loader`, for which `begin` creates the real one."""
         if loader not in self._batches:
             return self._keeping_batches(loader, begin())
-        own = {name: vars(loader)[name] for name in WITHOUT_PROCESSES}
-        vars(loader).update(WITHOUT_PROCESSES)
-        try:
+        with with_settings(loader, WITHOUT_PROCESSES):
             begin()  # for the random number that it draws
-        finally:
-            vars(loader).update(own)
         return map(deepcopy, self._batches[loader])
 
     def _keeping_batches(self, loader: DataLoader[Any], batches: Iterator[Any]) -> Iterator[Any]:

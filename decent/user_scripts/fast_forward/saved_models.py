@@ -1,8 +1,8 @@
 """Fetch the models that a script would have saved, had its worker been in the run.
 
-The script itself names them, by the files that it writes while it catches up. So no peer chooses a
-path. A file is sent, and put in place, only if it holds plain data, which runs no code when it is
-loaded.
+The script itself names them, by the files that it writes while it fast-forwards. So no peer
+chooses a path. A file is sent, and put in place, only if it holds plain data, which runs no code
+when it is loaded.
 """
 
 import operator

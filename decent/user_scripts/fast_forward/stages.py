@@ -1,6 +1,6 @@
 """The state of a worker whose script passes through steps that the run has made without it.
 
-A worker *catches up* after it has joined, returned or resumed, and whenever it is far behind. It
+A worker *fast-forwards* after it has joined, returned or resumed, and whenever it is far behind. It
 has no say then: what its script computes on the way is not the run's history. It goes in stages:
 
 1. It takes a `State` from its checkpoint, or asks the peer that has trained longest for one.
@@ -20,16 +20,16 @@ from msgspec.structs import replace
 
 from decent.files.worker_log import say
 from decent.runtime.shared.waiting import format_duration
-from decent.user_scripts.division import POLL_S, SavedTrainingState, StepDivision
-from decent.user_scripts.fast_forward.handover import NamedStates, State
+from decent.user_scripts.division.reports import POLL_S
+from decent.user_scripts.division.split import StepDivision
+from decent.user_scripts.fast_forward.handover import NamedStates, SavedTrainingState, State
 from decent.user_scripts.fast_forward.held_tensors import HeldTensors
 from decent.user_scripts.fast_forward.past import Past
 from decent.user_scripts.fast_forward.saved_models import SavedModels, open_saved_model
 from decent.user_scripts.fast_forward.transfers import REQUESTS, Download, Uploads
 from decent.user_scripts.fast_forward.writes import ScriptWrites
 from decent.user_scripts.files import untranslated
-from decent.user_scripts.gossip import KEPT, AttachedGossip
-from decent.worker.parts.chooser import PartChooser
+from decent.user_scripts.gossip import KEPT
 from decent.worker.parts.positions import BEHIND_S, PeerPosition
 from decent.worker.wire.messages import NOT_YET, Tenure
 
@@ -39,7 +39,7 @@ MAX_COPIES = 8
 MAX_PAST_BYTES = 1 << 30
 """An item may be as large as so many copies of the model, and these bytes."""
 MEASURE_S = 0.5
-"""of catching up, before its duration is estimated"""
+"""of a fast-forward, before its duration is estimated"""
 BEGINS = (
     "catching up from step {step} to {goal}. The script repeats these steps without training, and "
     "gets the results that its tests had"
@@ -68,42 +68,35 @@ class ScriptRecord(NamedTuple):
         self.held.on_test()
 
 
-class CatchUp:
+class FastForward:
     """Brings a worker's script to the run's step, and gives other workers the `states` for that."""
 
-    def __init__(
-        self,
-        gossip: AttachedGossip,
-        chooser: PartChooser,
-        division: StepDivision,
-        states: NamedStates,
-        record: ScriptRecord,
-    ) -> None:
+    def __init__(self, division: StepDivision, states: NamedStates, record: ScriptRecord) -> None:
         self.is_active = False
         self.goal = 0
         """the step before which the script certainly does not train"""
-        self._gossip = gossip
-        self._chooser = chooser
-        self._positions = chooser.positions
+        self.states = states
+        self._gossip = division.gossip
+        self._chooser = division.chooser
+        self._positions = division.chooser.positions
         self._division = division
-        self._states = states
         self._past = record.past
         self._writes = record.writes
         self._state: State | None = None  # to load at the goal
         self._has_all_tensors = False  # or has asked for them in vain
-        self._uploads = Uploads(gossip.world.me, self._open_item)
+        self._uploads = Uploads(division.gossip.world.me, self._open_item)
         self.models = SavedModels(record.writes, self._download)
         self._began = 0, 0.0  # the step and the time, after the latest wait
         self._lag = 0  # then
         self._shown_s = 0.0
-        division.after_exchange = self._answer
-        division.stored.complete = self._for_checkpoint
+        division.reports.after_exchange = self._answer
+        division.reports.stored.complete = self._for_checkpoint
 
     def begin_if_late(self, is_late: bool) -> None:
         """Begin at the script's first step, if the run or its checkpoint is further."""
         step = self._positions.step
         front = max(self._positions.lead if is_late else 0, self._chooser.skips_to)
-        stored = self._division.stored
+        stored = self._division.reports.stored
         if stored.state and stored.state.past:  # also if the script has loaded a later checkpoint
             self._past.add(stored.state.past, stored.state.step)
         if self._gossip.checkpoint_step > step:
@@ -150,8 +143,8 @@ class CatchUp:
         self._lag = self._front - self._positions.step
         if state is not None:
             if self._gossip.world.folder is not None:  # an earlier training must not see its end
-                self._states.load(state, with_schedules=False)
-            self._division.stored.state = state
+                self.states.load(state, with_schedules=False)
+            self._division.reports.stored.state = state
             if state.past is not None:
                 self._past.add(state.past, state.step)
             self._chooser.tenure = self._chooser.tenure._replace(stored=state.step, source=-1)
@@ -159,7 +152,7 @@ class CatchUp:
     def record(self) -> None:
         """Note the state after a step, for checkpoints and for peers that ask."""
         if not self.is_active:
-            self._division.stored.state = self._states.read(self._positions.step)
+            self._division.reports.stored.state = self.states.read(self._positions.step)
             self._answer()
 
     def after_step(self, reads_stream: bool) -> None:
@@ -178,8 +171,8 @@ class CatchUp:
     def _at_goal(self) -> None:
         positions = self._positions
         if self._state is not None:
-            self._states.load(self._state, with_schedules=True)
-        self._division.exchange(at_once=True)
+            self.states.load(self._state, with_schedules=True)
+        self._division.reports.exchange(at_once=True)
         is_near = self._front - positions.step <= positions.far
         is_there = is_near and positions.step >= self._gossip.checkpoint_step
         if self._state is not None and is_there:
@@ -198,16 +191,16 @@ class CatchUp:
         self.is_active = False
         self._state = None
         self._chooser.tenure = self._chooser.tenure._replace(since=step, stored=0, source=-1)
-        self._gossip.show_catching_up("")
+        self._gossip.show_fast_forward("")
         self._gossip.take_updates()
         self._gossip.restore_random_numbers()
         if self._gossip.world.folder is not None:
             say(f"worker {self._gossip.world.me}: it has caught up at step {step}")
 
     def _for_checkpoint(self, state: State) -> State:
-        """Complete `state`. While the script catches up, it has yet to get there."""
+        """Complete `state`. While the script fast-forwards, it has yet to get there."""
         if not (self.is_active and state.tensors):
-            state = self._states.complete(state, with_buffers=False, with_held=True)
+            state = self.states.complete(state, with_buffers=False, with_held=True)
         ends = state.log_ends if self.is_active else self._writes.log_ends()
         return replace(state, past=self._past.rows, log_ends=ends)
 
@@ -239,7 +232,7 @@ class CatchUp:
             text += ", no faster than the run"
         elif self._remaining_s is not None:
             text += f", {format_duration(self._remaining_s)} left"
-        self._gossip.show_catching_up(text)
+        self._gossip.show_fast_forward(text)
 
     def describe_early_end(self) -> str:
         """Return the error of a script that has ended before it arrived."""
@@ -267,9 +260,9 @@ class CatchUp:
             return None
         if self._gossip.world.config.has_sites and item not in STATES:  # a path is private too
             return None
-        room = MAX_PAST_BYTES + MAX_COPIES * sum(each.nbytes for each in self._states.in_use)
+        room = MAX_PAST_BYTES + MAX_COPIES * sum(each.nbytes for each in self.states.in_use)
         download = Download(session, self._chooser, source, item, target, room)
-        self._division.exchange(at_once=True)
+        self._division.reports.exchange(at_once=True)
         return download
 
     def _ask(self, item: str) -> State | None:
@@ -282,10 +275,10 @@ class CatchUp:
             while download.poll() and source == self._choose_source():
                 if self._gossip.is_stopped:
                     return None
-                self._gossip.show_catching_up(f"waiting for the state of worker {source}")
+                self._gossip.show_fast_forward(f"waiting for the state of worker {source}")
                 time.sleep(POLL_S)
                 self._gossip.poll_while_waiting()
-                self._division.exchange()
+                self._division.reports.exchange()
             if download.is_complete and (state := State.decode(content.getvalue())):
                 return replace(state, log_ends=None)
         self._gossip.warn(NO_STATE.format(worker=self._gossip.world.me))
@@ -294,7 +287,7 @@ class CatchUp:
     def _answer(self) -> None:
         """Answer the peers that have asked this worker, and are not past its step."""
         session = self._gossip.peer_session
-        state = self._division.stored.state
+        state = self._division.reports.stored.state
         if session is not None and state is not None:
             requests = {worker: peer.part.tenure for worker, peer in self._positions.peers.items()}
             self._uploads.answer(session, {k: v for k, v in requests.items() if v.at <= state.step})
@@ -303,14 +296,14 @@ class CatchUp:
         """Return what a peer has asked for. Private data leave their traces in most of it."""
         world = self._gossip.world
         is_private = world.config.has_sites
-        state = self._division.stored.state
+        state = self._division.reports.stored.state
         assert state is not None
         assert world.folder is not None
         if request.item not in STATES:
             with untranslated():
                 return None if is_private else open_saved_model(world.folder, request.item)
         pending = dict(state.tensors if self.is_active and not is_private else ())
-        state = self._states.complete(state, with_buffers=True, with_held=not is_private)
+        state = self.states.complete(state, with_buffers=True, with_held=not is_private)
         rows = {step: row for step, row in self._past.rows.items() if step >= request.at}
         tensors = [*(dict(state.tensors) | pending).items()]
         state = replace(state, tensors=tensors, past=rows, log_ends=None)

@@ -1,4 +1,4 @@
-"""Decide which of a script's writes are real while it catches up.
+"""Decide which of a script's writes are real while it fast-forwards.
 
 Up to the step of its own checkpoint, its files exist already, so all writes are hidden. After that,
 its text files are real as long as it has the true past. So its logs get the missing rows. The
@@ -54,13 +54,13 @@ class ScriptWrites:
         self._own_ends: LogEnds | None = None
         self._has_later_rows = False  # in its logs, which no checkpoint tells apart
 
-    def on_first_step(self, is_catching_up: bool) -> None:
+    def on_first_step(self, is_fast_forwarding: bool) -> None:
         """Put back the logs of a script that begins again."""
-        self._is_in_own_past = is_catching_up
-        self._has_later_rows = is_catching_up and self._folder.log_copies.exists()
+        self._is_in_own_past = is_fast_forwarding
+        self._has_later_rows = is_fast_forwarding and self._folder.log_copies.exists()
         if self._logs is not None:
-            self._logs.on_first_step(is_catching_up)
-        self.hide(Hidden.ALL if is_catching_up else Hidden.NONE)
+            self._logs.on_first_step(is_fast_forwarding)
+        self.hide(Hidden.ALL if is_fast_forwarding else Hidden.NONE)
 
     def expect_checkpoint(self, step: int, ends: LogEnds | None) -> None:
         """Note the step of the script's own checkpoint, and the `ends` of its logs there."""
@@ -115,7 +115,7 @@ class ScriptWrites:
                     shutil.move(self.draft, temporary)
 
     def is_outdated(self, real: Path) -> bool:
-        """Return whether the script has not saved to `real` since it has caught up."""
+        """Return whether the script has not saved to `real` since its fast-forward ended."""
         with untranslated():
             return not real.exists() or real.stat().st_mtime_ns < self._revealed_ns
 

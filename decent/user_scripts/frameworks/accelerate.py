@@ -109,7 +109,7 @@ class _Hooks:
         batches = original(loader)
         for batch in batches:
             training = self._script.current_training
-            is_divided = training is not None and training.split_mode is SplitMode.ACCUMULATION
+            is_divided = training is not None and training.division.way is SplitMode.ACCUMULATION
             if training is None or not is_divided or not self._trains_on(loader):
                 yield batch
                 self._script.loaders.complete_sums()  # its last batch is followed by no request
@@ -119,7 +119,7 @@ class _Hooks:
             group = [batch]
             while (accelerator.step + len(group)) % size and not loader.end_of_dataloader:
                 group.append(next(batches))
-            own = training.own_batches(len(group))
+            own = training.share.own_batches(len(group))
             accelerator.step += len(group) - len(own)
             is_last = loader.end_of_dataloader
             for number in own:

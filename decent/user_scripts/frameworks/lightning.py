@@ -148,7 +148,7 @@ class _LightningCallback(callbacks.ValidationRecorder):
         self._script = script
         self._is_own = True  # the present batch
         self._output: Any = None  # of the latest batch that was
-        self._pause: ExitStack | None = None  # while the worker catches up
+        self._pause: ExitStack | None = None  # while the worker fast-forwards
         self._checkpoints: dict[Any, _BestCheckpoints] = {}
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -183,9 +183,9 @@ class _LightningCallback(callbacks.ValidationRecorder):
             return
         size = trainer.accumulate_grad_batches
         count = min(size, trainer.num_training_batches - number // size * size)
-        self._is_own = number % size in training.own_batches(count)
+        self._is_own = number % size in training.share.own_batches(count)
         if not self._is_own:
-            training.gradient_factor = 0.0
+            training.share.gradient_factor = 0.0
 
     def train_on(self, original: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         """Run the training step on this worker's batches, and skip it for those of other workers.
@@ -204,7 +204,7 @@ class _LightningCallback(callbacks.ValidationRecorder):
         if training is None:
             return
         self.gossip = training.gossip
-        if self._script.is_catching_up:
+        if self._script.is_fast_forwarding:
             self._pause = self._pause or _pause_evaluations(trainer)
         elif self._pause is not None:
             self._pause.close()
@@ -214,7 +214,7 @@ class _LightningCallback(callbacks.ValidationRecorder):
         if 0 < trainer.max_steps <= trainer.global_step or (
             is_last_epoch and trainer.is_last_batch
         ):
-            self._script.merge()
+            self._script.lifecycle.merge()
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
         if not callbacks.averages_weights(trainer):  # else the model is their result by now

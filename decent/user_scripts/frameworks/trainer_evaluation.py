@@ -44,7 +44,7 @@ class TrainerEvaluations:
         predict = partial(self._look_up_or_predict, evaluation)
         with patched_method("transformers", trainer, "prediction_step", predict):
             output = loop(*arguments, **options)
-        self._script.saved_in_evaluations_s += evaluation.saved_s
+        self._script.lifecycle.saved_in_evaluations_s += evaluation.saved_s
         return output
 
     def _is_divisible(self, loader: object) -> bool:
@@ -55,7 +55,7 @@ class TrainerEvaluations:
         code = [each for module in trainer.model.modules() for each in _class_and_hooks(module)]
         return (
             len(loader) > 1
-            and self._script.saved_in_evaluations_s > -MOST_LOST_S
+            and self._script.lifecycle.saved_in_evaluations_s > -MOST_LOST_S
             and trainer.compute_loss_func is None
             and {*map(_module_of, methods)} <= KNOWN_TRAINERS
             and (_trl_metrics(trainer) is not None or "trl" not in _module_of(trainer.compute_loss))

@@ -74,7 +74,7 @@ def _train(
             return original(trainer, checkpoint, *arguments, **options)
         finally:
             script.framework = FrameworkInfo()
-            script.disconnect()
+            script.lifecycle.disconnect()
 
 
 def _local_checkpoint(checkpoint: Any, folder: str) -> Any:
@@ -96,7 +96,9 @@ def _save_model(
 ) -> Any:
     """Call `Trainer.save_model`, then wait until the main process has written the files."""
     result = original(*given, **options)
-    if script.is_observed and True not in options.values():  # a flag marks a checkpoint
+    # The only flag of `save_model` is private. The Trainer sets it when it saves a checkpoint.
+    is_checkpoint = any(value is True for value in options.values())
+    if script.is_observed and not is_checkpoint:
         script.wait_for_main("save_model")
     return result
 
@@ -185,9 +187,9 @@ class _TrainerCallback(callbacks.EvaluationRecorder):
         self._number += 1
         if training is None or not self._count:
             return original(*arguments, **options)
-        own = training.own_batches(self._count)
+        own = training.share.own_batches(self._count)
         if number in own:
-            return original(*arguments, **options) * training.gradient_factor
+            return original(*arguments, **options) * training.share.gradient_factor
         loss = 0.0 if own else self._logged_loss() / self._count
         return torch.tensor(loss, device=self._trainer.args.device)
 
@@ -208,13 +210,13 @@ class _TrainerCallback(callbacks.EvaluationRecorder):
             control.should_evaluate |= args.eval_strategy == "steps"
             control.should_save |= args.save_strategy == "steps"
         elif control.should_training_stop:
-            self._script.merge(stays_connected=args.eval_strategy != "no")
+            self._script.lifecycle.merge(stays_connected=args.eval_strategy != "no")
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._leave_out_repeated_work(control)
 
     def _leave_out_repeated_work(self, control: Any) -> None:
-        if self._script.is_catching_up:
+        if self._script.is_fast_forwarding:
             control.should_log = False
             control.should_evaluate = False
             control.should_save = False
@@ -225,7 +227,7 @@ class _TrainerCallback(callbacks.EvaluationRecorder):
             print(given["logs"])
         if "train_runtime" not in given["logs"]:
             return
-        self._script.merge()
+        self._script.lifecycle.merge()
         if args.load_best_model_at_end:
             self._script.wait_for_main("best model")
             last = get_last_checkpoint(args.output_dir)  # type: ignore[no-untyped-call]

@@ -55,7 +55,7 @@ class Sum:
 class PassSums:
     """The sums that a script keeps over the passes of one loader, which may be `in_order`.
 
-    The `past` has their values after each batch, because a script that catches up gets other parts.
+    The `past` has their values after each batch, because a fast-forward gives other parts.
     """
 
     def __init__(self, past: Past, in_order: bool = False) -> None:

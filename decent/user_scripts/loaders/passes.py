@@ -4,70 +4,54 @@ A pass over a loader *trains* once an optimizer has stepped after one of its bat
 batches are whole. A later pass trains from its start, if the model is in a mode in which an earlier
 one began that trained, or if a framework says so. All other passes stay whole.
 
-While a worker catches up, its script gets copies of one batch, and only the sampler goes on.
+While a worker fast-forwards, its script gets copies of one batch, and only the sampler goes on.
 """
 
 import math
 import time
-from collections import deque
-from collections.abc import Callable, Iterator, Sized
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from copy import copy, deepcopy
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from copy import deepcopy
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from itertools import chain
 from operator import length_hint
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 import torch
 from torch.utils.data import (
     DataLoader,
-    IterableDataset,
-    RandomSampler,
     SequentialSampler,
-    SubsetRandomSampler,
 )
 
-from decent.learning.fingerprint import (
-    fingerprint,
-    fingerprint_of_attributes,
-    fingerprint_of_file_names,
-)
 from decent.user_scripts.fast_forward.past import Past
-from decent.user_scripts.losses.tracker import LossTracker
-from decent.user_scripts.random_numbers import (
-    TORCH,
-    RandomNumbers,
-    RandomStream,
-    SeedLoaderProcess,
-    draws_only_at_start,
-)
-from decent.user_scripts.samplers import (
-    SHUFFLING,
+from decent.user_scripts.loaders.order import END, EarlierOrders, OrderStage, SampleOrder
+from decent.user_scripts.loaders.samplers import (
+    WITHOUT_PROCESSES,
     Indices,
     SamplerProxy,
     count_indices,
     digest_of_indices,
     forward_state,
-    reorder_for_worker,
-    repeats_every_sample,
-    width_of,
+    with_settings,
 )
-from decent.user_scripts.sums.passes import PassSums
+from decent.user_scripts.loaders.usage import Cut, LoaderKey, LoaderUsage, PassCuts, TrainedLoaders
+from decent.user_scripts.random_numbers import (
+    RandomNumbers,
+    SeedLoaderProcess,
+)
 from decent.worker.parts.slices import WHOLE, BatchSlice
 
-REMEMBERED = 16
-"""loaders that have trained, and parts of each pass"""
 RESTART_S = 2.0
 """Loader processes that have started within this time start again, to drop their whole batches."""
 MOST_SKIPPED = 4
 """After so many parts in a row without a loss, the script gets whole batches until it steps."""
-WITHOUT_PROCESSES = {"num_workers": 0, "timeout": 0}
 Start = Callable[[Any], Any]
 
 
 class TrainingPosition(Protocol):
-    """The interface through which data loaders read the training step and their batch slice."""
+    """What the loaders ask of a training: its step, and this worker's part of each batch."""
 
     @property
     def step(self) -> int: ...
@@ -83,64 +67,49 @@ class TrainingPosition(Protocol):
     def before_pass(self) -> None: ...
 
 
-class Cut(NamedTuple):
-    """The `size` of a part, that of its `whole` batch, and its `share` of a full batch.
+@dataclass
+class TrainingStart:
+    """What the passes up to a script's first step have shown."""
 
-    It `is_usual` unless the batch is short, or the first of a pass. Neither are those that other
-    processes cut from a stream, because a new size reaches them at an uncertain batch.
-    """
-
-    size: int = 1
-    whole: int = 1
-    share: float = 1.0
-    is_usual: bool = True
-    digest: int = 0
-    """of the whole batch's indices, or of a stream's samples"""
-    width: int = 1
-    """the values in each sample of the part, after padding"""
-    bounds: BatchSlice = WHOLE
+    first_batch_s: float | None = None
+    """when the pass that began last had loaded its first batch"""
+    first_trained: int | None = None
+    """the number of the first pass that has trained"""
+    tried: dict[int, int] = field(default_factory=dict)
+    """for each batch size before the first step, the number of its latest pass"""
+    fitted: set[object] = field(default_factory=set)
+    """the kinds of loaders that get the part of `LoaderTracker.fitting`"""
 
 
-@dataclass(eq=False)
-class LoaderUsage:
-    """The observed batch size and usage of a DataLoader, kept even if each epoch recreates it."""
+class PassStage(Enum):
+    """Whether a pass is open, or the script has read it to its end, or has left it."""
 
-    dataset: Any
-    losses: LossTracker
-    size: int = 0
-    """the samples in its first batch"""
-    batches: int = 0
-    """in a pass; 0 if that is not known"""
-    latest: Cut = field(default_factory=Cut)
-    """of the latest step"""
-    borne: set[int] = field(default_factory=set)
-    """the sizes of the parts of full batches on which the script has made a step"""
-    is_shuffled: bool = False
-    """whether its latest pass has an order that the script cannot know, and so cannot rely on"""
-    has_groups: bool = False
-    """whether its first batch has each of its samples several times"""
-    modes: set[object] = field(default_factory=set)
-    """of the model, at the start of passes that have trained"""
-    per_step: int = 0
-    """batches; 0 until that is known"""
-    first_step: int = 0
-    """the batches before its first step"""
-    prefetched: int = 0
-    """the batches that its own processes load in advance"""
+    OPEN = auto()
+    COMPLETE = auto()
+    LEFT = auto()
+    LEFT_AT_ONCE = auto()
+
+
+class Reload(Enum):
+    """Whether torch's iterator has to begin again before the next batch."""
+
+    NO = auto()
+    IF_DIVIDED = auto()  # its processes have loaded whole batches in advance
+    NEEDED = auto()  # the batches that it would give next were skipped
+
+
+@dataclass
+class Loading:
+    """The `iterator` of torch that loads a pass, and what is needed to create it again."""
+
+    start: Start
+    proxy: SamplerProxy
+    start_s: float
+    """the time until its first batch, once that has come"""
+    iterator: Any = None
+    reload: Reload = Reload.NO
     stand_in: tuple[Any, Cut] | None = None
-    """a batch on which the script has made a step while it caught up"""
-    sums: PassSums | None = None
-    """None if the script's sums need no care, because its batches are never divided"""
-
-    @property
-    def whole_because(self) -> str:
-        """Why the script's sums need whole batches; empty if they do not."""
-        return self.sums.whole_because if self.sums else ""
-
-    @property
-    def prefetched_batches(self) -> int:
-        """The number of batches that the script fetches ahead of the step that uses them."""
-        return max(0, self.first_step - self.per_step) if self.per_step else 0
+    """becomes that of the `LoaderUsage` when the script has made a step on it"""
 
 
 class LoaderTracker:
@@ -172,31 +141,20 @@ class LoaderTracker:
         """its requests for a batch so far"""
         self.training: list[LoaderUsage] = []
         """those on which the latest step with a new batch has trained"""
-        self.first_batch_s: float | None = None
-        """when the pass that began last had loaded its first batch"""
         self.begun = 0
         """the number of passes so far"""
-        self.first_trained: int | None = None
-        """the number of the first pass that has trained"""
-        self.tried: dict[int, int] = {}
-        """for each batch size before the first step, the number of its latest pass"""
+        self.beginning = TrainingStart()
         self.fitting: tuple[int, BatchSlice] | None = None
-        """if whole batches do not fit in memory: that number, and the slice that does"""
+        """if whole batches lack memory: the first pass that trains, and a part that fits"""
         self.unsummed: LoaderPass | None = None
         """the pass of the batch whose sums have yet to be completed"""
-        self.first_batches = set[int]()
-        """the digests with which passes have begun"""
-        self.first_numbers: dict[int, RandomStream | None] = {}
-        """those of the first passes' samplers, by the state of torch's generator before them"""
+        self.trained = TrainedLoaders(loss, watches_sums, self.past)
+        self.orders = EarlierOrders()
         self.is_fetching_for_step = False
         """true while a framework fetches the batches of its next step"""
-        self._loss = loss
-        self._watches_sums = watches_sums
         self._calls_before_pass = 0  # the `backward_calls` when the latest pass began
         self._starting = set[int]()  # the ids of loaders whose iterator is being created
-        self._fitted = set[object]()  # the kinds of loaders that get this slice
         self._passes: list[LoaderPass] = []  # that are open, or have ended since the latest step
-        self._sources: dict[tuple[object, ...], LoaderUsage] = {}
         self._doubtful: list[LoaderPass] = []  # which the next step has to confirm
         self._proxies = WeakKeyDictionary[Any, SamplerProxy]()
 
@@ -225,28 +183,21 @@ class LoaderTracker:
 
     def begin_pass(self, start: Start, loader: DataLoader[Any]) -> LoaderPass:
         """Start an observed iteration over `loader`."""
-        sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
-        # A script may build its data anew for each epoch. Data for tests are rarely shuffled.
-        is_shuffled = isinstance(sampler, RandomSampler) and isinstance(loader.dataset, Sized)
-        data = fingerprint(loader.dataset) if is_shuffled else id(loader.dataset)
-        key = data, type(sampler), getattr(loader.batch_sampler, "batch_size", None)
-        source = self._sources.get(key) or LoaderUsage(loader.dataset, LossTracker(self._loss))
-        if self._watches_sums and source.sums is None:
-            source.sums = PassSums(self.past, in_order=type(sampler) is SequentialSampler)
+        key, source = self.trained.find(loader)
         proxy = self._proxies.setdefault(loader, SamplerProxy())
         self._passes = [each for each in self._passes if each.is_open or each.is_pending]
         self.begun += 1
         self._calls_before_pass = self.backward_calls
-        if self.fitting and self.first_trained is None and self.begun >= self.fitting[0]:
-            self._fitted.add(key[1:])
+        if self.fitting and self.beginning.first_trained is None and self.begun >= self.fitting[0]:
+            self.beginning.fitted.add(key[1:])
         began = LoaderPass(self, start, loader, key, source, proxy, len(self._passes))
         self._passes.append(began)
         return began
 
-    def undivided_slice(self, key: tuple[object, ...]) -> BatchSlice:
-        """Return the slice of a batch that is not divided: all of it, unless memory is lacking."""
-        may_train = self.steps is None or any(self.steps.mode) or key in self._sources
-        is_fitted = key[1:] in self._fitted and may_train and torch.is_grad_enabled()
+    def undivided_part(self, key: LoaderKey) -> BatchSlice:
+        """Return the part of a batch that is not divided: all of it, unless memory is lacking."""
+        may_train = self.steps is None or any(self.steps.mode) or key in self.trained.by_key
+        is_fitted = key[1:] in self.beginning.fitted and may_train and torch.is_grad_enabled()
         return self.fitting[1] if self.fitting and is_fitted else WHOLE
 
     @property
@@ -311,22 +262,17 @@ class LoaderTracker:
         sampler = getattr(loader.batch_sampler, "sampler", None)
         if not is_plain or type(sampler) is not SequentialSampler or id(loader) in self._starting:
             return False
-        trains = any(each.dataset is loader.dataset for each in self._sources.values())
+        trains = any(each.dataset is loader.dataset for each in self.trained.by_key.values())
         may_train = torch.is_grad_enabled() and (self.steps is None or any(self.steps.mode))
         return not (trains or may_train)
 
-    @property
-    def awaits_training(self) -> bool:
-        """True while no loader is known to train."""
-        return not self._sources
-
     def begin_next_passes_whole(self) -> None:
         """Treat every loader as new from its next pass on, because another loss may follow."""
-        self._sources.clear()
+        self.trained.by_key.clear()
 
     def forget_training_loaders(self) -> None:
         """Forget which loaders feed training, before the script starts another training."""
-        self._sources.clear()
+        self.trained.by_key.clear()
         self.training = []
         for each in self._passes:
             each.trains = False
@@ -341,16 +287,14 @@ class LoaderTracker:
                 each.source.modes.clear()
         doubted = [each.key for each in self._doubtful]
         self._doubtful = [each for each in used if len(used) > 1 and not each.trains]
-        if not used and self._passes and self._passes[-1].is_abandoned:  # next(iter(loader))
-            self._doubtful = self._passes[-1:]
+        if not used and self._passes and self._passes[-1].stage is PassStage.LEFT_AT_ONCE:
+            self._doubtful = self._passes[-1:]  # as from next(iter(loader))
             used = [each for each in self._doubtful if each.key in doubted]
-        if used and self.first_trained is None:
-            self.first_trained = used[0].ordinal
+        if used and self.beginning.first_trained is None:
+            self.beginning.first_trained = used[0].ordinal
         for each in used:
             each.mark_as_training()
-            self._sources[each.key] = self._sources.pop(each.key, each.source)
-        while len(self._sources) > REMEMBERED:
-            del self._sources[next(iter(self._sources))]
+        self.trained.remember((each.key, each.source) for each in used)
         self.training = [each.source for each in used] or self.training
         ended = [each for each in self._passes if each.is_pending]
         for each in ended:
@@ -368,7 +312,7 @@ class LoaderTracker:
 
 
 class LoaderPass:
-    """One iteration over a DataLoader, which yields this worker's slice of each training batch.
+    """One iteration over a DataLoader, which yields this worker's part of each training batch.
 
     `number` counts the other iterations that were open when it began.
     """
@@ -378,7 +322,7 @@ class LoaderPass:
         loaders: LoaderTracker,
         start: Start,
         loader: Any,
-        key: tuple[object, ...],
+        key: LoaderKey,
         source: LoaderUsage,
         proxy: SamplerProxy,
         number: int,
@@ -390,91 +334,58 @@ class LoaderPass:
         self._mode = steps.mode if steps else None
         is_announced = loaders.is_fetching_for_step and bool(source.modes)
         self.trains = (is_announced or self._mode in source.modes) and torch.is_grad_enabled()
-        self._state = TORCH.digest(TORCH.get_state())
-        self._is_reseeded = self._state in loaders.first_numbers and loader.generator is None
+        self.order = SampleOrder(loader, loaders.numbers, loaders.orders, number)
         if steps is not None and self.trains:
             steps.before_pass()
         self.began_at = loaders.step
         self.unused = 0
         """batches since the latest step"""
-        self.is_open = True
+        self.steps = 0
+        self.stage = PassStage.OPEN
         self.is_pending = False
         """whether it has ended, and the script has yet to use its last batch"""
-        self.is_abandoned = False
-        """whether the script has left it after its first batch"""
         self.was_refused = False
         """whether no step has followed the first parts that it gave"""
-        self.first_digest = 0
-        """of its first batch"""
         self.fetched_at = 0
         self.calls_before = 0
         """the tracker's `fetches` and `backward_calls` at its latest batch"""
-        self._skipped = 0  # batches without a backward pass, since the latest step
-        self._other_size_at = -1  # see `ask_for_other_size`
-        self._has_state = hasattr(loader, "state_dict")  # which has to follow its sampler
-        self._start = start
-        self._loaders = loaders
         self.loader = loader
-        self._proxy = proxy
-        self._number = number
-        self._numbers: RandomStream | None = None
-        self._is_stream = isinstance(loader.dataset, IterableDataset)
-        self._name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-        self._sampler = getattr(loader, self._name)
-        self._chosen: Iterator[Any] = iter(())  # the sampler's batches
-        self._loading: deque[Any] = deque()  # those that the script has not got yet
-        self._latest: Any = None
-        self._cuts: dict[int, Cut] = {}  # of the latest batches, by their numbers
-        self._is_complete = False
-        self._start_s = -time.perf_counter()  # the time until its first batch, once that has come
-        self._is_reordered = False
-        self._given = 0
-        self.steps = 0
-        self._loads_again = False
-        self._has_skipped = False  # batches that torch's iterator would give next
-        self._stand_in: tuple[Any, Cut] | None = None  # until the script has made a step on it
+        self.cuts = PassCuts()
+        self.loading = Loading(start, proxy, start_s=-time.perf_counter())
+        self._skipped = 0  # batches without a backward pass, since the latest step
+        self._has_state = hasattr(loader, "state_dict")  # which has to follow its sampler
+        self._loaders = loaders
         source.prefetched = loader.num_workers * (loader.prefetch_factor or 0)
-        if draws_only_at_start(self._sampler):  # the length of another may be costly, or missing
-            source.batches = len(self._sampler)
+        if self.order.draws_once:  # the length of another sampler may be costly, or missing
+            source.batches = len(self.order.sampler)
         needs_no_processes = self._may_skip and source.stand_in and not loader.persistent_workers
-        self.inner = self._begin_loading(WITHOUT_PROCESSES if needs_no_processes else {})
+        self._begin_loading(WITHOUT_PROCESSES if needs_no_processes else {})
 
-    def _begin_loading(self, settings: dict[str, Any]) -> Any:
+    @property
+    def is_open(self) -> bool:
+        return self.stage is PassStage.OPEN
+
+    def _begin_loading(self, settings: dict[str, Any]) -> None:
         """Create torch's iterator with other `settings`, to load only this worker's samples."""
         loader = self.loader
-        self._proxy.indices = self._indices
-        self._proxy.sampler = self._sampler
-        forward_state(self._proxy, self._sampler)
-        stand_ins: dict[str, Any] = {self._name: self._proxy}
+        order = self.order
+        proxy = self.loading.proxy
+        proxy.indices = self._indices
+        proxy.sampler = order.sampler
+        forward_state(proxy, order.sampler)
+        stand_ins: dict[str, Any] = {order.name: proxy}
         me = self._loaders.numbers.me
-        may_train = self.trains or self._loaders.awaits_training or any(self._mode or ())
-        if self._is_stream:  # its random numbers may choose the samples, so they stay common
-            stand_ins = {"collate_fn": self._proxy.slicing_collate_fn(loader)}
-            self._proxy.set_part(self._batch_slice(0))
+        may_train = self.trains or not self._loaders.trained.by_key or any(self._mode or ())
+        if order.is_stream:  # its random numbers may choose the samples, so they stay common
+            stand_ins = {"collate_fn": proxy.collating_part(loader)}
+            proxy.set_part(self._part_of_batch(0))
         elif me and may_train and torch.is_grad_enabled():
             stand_ins["worker_init_fn"] = SeedLoaderProcess(me, loader.worker_init_fn)
         stand_ins |= {name: each for name, each in settings.items() if name in vars(loader)}
-        own = {name: vars(loader)[name] for name in stand_ins}
-        vars(loader).update(stand_ins)
-        numbers = self._common_random_state() if self._is_stream else nullcontext()
-        try:
+        with with_settings(loader, stand_ins):
+            numbers = order.common_numbers(self.began_at) if order.is_stream else nullcontext()
             with self._loaders.starting(loader), numbers:
-                return self._start(loader)
-        finally:
-            vars(loader).update(own)
-
-    def _common_random_state(self) -> AbstractContextManager[None]:
-        numbers = self._loaders.numbers
-        first = self._loaders.first_numbers
-        if self._numbers is None and self._is_reseeded:  # the script wants an earlier order again
-            self._numbers = copy(first[self._state])
-        elif self._numbers is None:
-            self._numbers = numbers.for_sampler(self.began_at, self._number, self._is_stream)
-            if len(first) < REMEMBERED and self.loader.generator is None:
-                first.setdefault(self._state, copy(self._numbers))
-        if self._numbers is None:
-            return numbers.in_common() if self._is_reseeded else nullcontext()
-        return numbers.sampling(self._numbers)
+                self.loading.iterator = self.loading.start(loader)
 
     def mark_as_training(self) -> None:
         """Mark this iteration as feeding training, because an optimizer step has used its batch."""
@@ -486,13 +397,15 @@ class LoaderPass:
         source.first_step = source.first_step or self.unused
         self.steps += 1
         source.latest = self.cut
-        source.stand_in = source.stand_in or self._stand_in
+        source.stand_in = source.stand_in or self.loading.stand_in
         if source.latest.whole == source.size:
             source.borne.add(source.latest.size)
         if not self.trains and steps is not None:
             self.trains = True
-            self._loads_again = bool(self._loading) and self._start_s < RESTART_S
-            self._loads_again &= not self._has_state
+            loading = self.loading
+            is_cheap = loading.start_s < RESTART_S and not self._has_state
+            if loading.reload is not Reload.NEEDED:
+                loading.reload = Reload.IF_DIVIDED if self.order.drawn and is_cheap else Reload.NO
             source.modes.add(steps.mode if self._mode is None else self._mode)
 
     def _count_skipped_batches(self) -> None:
@@ -504,25 +417,15 @@ class LoaderPass:
                 self.source.losses.on_skipped_parts(self._skipped)
         self._skipped = 0
 
-    def digest_of_data(self) -> int:
-        """Return a digest of the samples that this pass may load."""
-        dataset = self.source.dataset
-        if self._is_stream or not isinstance(dataset, Sized):
-            return fingerprint_of_file_names(dataset)
-        sampler = getattr(self._sampler, "sampler", self._sampler)
-        chosen = sampler.indices if isinstance(sampler, SubsetRandomSampler) else ()
-        digests = fingerprint(dataset), fingerprint_of_attributes(dataset)
-        return (sum(digests) + fingerprint(sorted(map(int, chosen)))) % 2**48
-
     def ask_for_other_size(self) -> None:
         """Make the next batch that is loaded whole, or a smaller part if memory is lacking."""
-        self._other_size_at = self._given + self.source.prefetched
+        self.cuts.other_size_at = self.cuts.given + self.source.prefetched
 
     @property
     def cut(self) -> Cut:
         """The part that the script is working on. It may have fetched further ones."""
-        ahead = 0 if self._is_complete else self.source.prefetched_batches
-        return self._cuts.get(max(0, self._given - 1 - ahead), Cut())
+        ahead = 0 if self.stage is PassStage.COMPLETE else self.source.prefetched_batches
+        return self.cuts.of(max(0, self.cuts.given - 1 - ahead))
 
     @property
     def is_cut_known(self) -> bool:
@@ -531,15 +434,14 @@ class LoaderPass:
 
     def _cut(self, number: int, count: int, digest: int = 0) -> slice:
         """Choose this worker's part of the batch with this `number`, which has `count` samples."""
-        bounds = self._batch_slice(number)
+        bounds = self._part_of_batch(number)
         size = self.source.size
         own = bounds.to_indices(count)
         share = len(range(size)[bounds.to_indices(size)]) / size
-        is_certain = not (self._is_stream and self.source.prefetched)
+        is_certain = not (self.order.is_stream and self.source.prefetched)
         is_usual = is_certain and number > 0 and count >= size
-        self._cuts[number] = Cut(
-            own.stop - own.start, count, share, is_usual, digest, bounds=bounds
-        )
+        cut = Cut(own.stop - own.start, count, share, is_usual, digest, bounds=bounds)
+        self.cuts.by_number[number] = cut
         return own
 
     # the next batch
@@ -569,35 +471,31 @@ class LoaderPass:
         if self.trains and self.is_open:
             loaders.numbers.enter_pass(loaders.step)
         try:
-            if not self.is_open or (self.trains and self._given and steps and steps.is_over):
+            if not self.is_open or (self.trains and self.cuts.given and steps and steps.is_over):
                 raise StopIteration
-            batch = self._next_stream_batch() if self._is_stream else self._next_sampled_batch()
+            batch = self._next_of_stream() if self.order.is_stream else self._next_of_sampler()
         except StopIteration:
             self.close(is_complete=True)
             raise
-        if not self._given:
-            self.first_digest = self._cuts.get(0, Cut()).digest
-            self._loaders.first_batch_s = time.perf_counter()
-            self._start_s += self._loaders.first_batch_s
+        if not self.cuts.given:
+            loaders.beginning.first_batch_s = time.perf_counter()
+            self.loading.start_s += loaders.beginning.first_batch_s
             if steps is None:
-                loaders.tried[source.size] = self.ordinal
-        if cut := self._cuts.get(self._given):
-            self._cuts[self._given] = cut._replace(width=width_of(batch, cut.size) or 1)
-        self._cuts.pop(self._given - REMEMBERED, None)
-        self._given += 1
+                loaders.beginning.tried[source.size] = self.ordinal
+        self.cuts.on_given(batch)
         if self.trains:
             loaders.unsummed = self
             loaders.past.is_on_batch = True
         self.unused += torch.is_grad_enabled()
         return batch
 
-    def _batch_slice(self, number: int) -> BatchSlice:
+    def _part_of_batch(self, number: int) -> BatchSlice:
         """Return this worker's part of the batch with this number."""
         steps = self._loaders.steps
         if steps is None or not self.trains or self.source.whole_because:
-            return self._loaders.undivided_slice(self.key)
+            return self._loaders.undivided_part(self.key)
         bounds = steps.bounds_of_batch(self._step_of_batch(number))
-        if number != self._other_size_at:
+        if number != self.cuts.other_size_at:
             return bounds
         return bounds.shrunk(self.source.size) if self._loaders.fitting else WHOLE
 
@@ -609,125 +507,102 @@ class LoaderPass:
     def _may_skip(self) -> bool:
         """True if the next batch is for a step that has no effect, and need not be loaded."""
         steps = self._loaders.steps
-        if steps is None or not self.trains or self._has_state or self._is_stream:
+        if steps is None or not self.trains or self._has_state or self.order.is_stream:
             return False
         is_plain = isinstance(self.loader, DataLoader)
-        return is_plain and steps.repeats(self._step_of_batch(self._given))
+        return is_plain and steps.repeats(self._step_of_batch(self.cuts.given))
 
     def _skip_batch(self, batch: Any, cut: Cut) -> Any:
         """Advance the sampler, and return a copy of `batch`, which the script may change."""
-        if not self._loading:
+        if not self.order.drawn:
             next(self._sample_batches())
-        self._loading.popleft()
-        self._cuts[self._given] = cut
-        self._has_skipped = True
+        self.order.drawn.popleft()
+        self.cuts.by_number[self.cuts.given] = cut
+        self.loading.reload = Reload.NEEDED
         return deepcopy(batch)
 
-    def _next_sampled_batch(self) -> Any:
+    def _next_of_sampler(self) -> Any:
         may_skip = self._may_skip
         if may_skip and self.source.stand_in:
             return self._skip_batch(*self.source.stand_in)
-        if self._has_skipped or (self._loads_again and self._batch_slice(self._given).share < 1):
-            self.inner = None  # which ends its processes
+        loading = self.loading
+        if loading.reload is Reload.NEEDED or (
+            loading.reload is Reload.IF_DIVIDED and self._part_of_batch(self.cuts.given).share < 1
+        ):
+            loading.iterator = None  # which ends its processes
             with self._loaders.numbers.in_common():  # alone, the generator gives a seed only once
                 generator = (self.loader.generator or torch.default_generator).clone_state()
-            self.inner = self._begin_loading({"generator": generator})
-        self._loads_again = self._has_skipped = False
-        batch = next(self.inner)
-        cut = self._cuts.get(self._given, Cut())
-        if may_skip and (cut.whole == 1 or cut.bounds == self._batch_slice(self._given)):
+            self._begin_loading({"generator": generator})
+        loading.reload = Reload.NO
+        batch = next(loading.iterator)
+        cut = self.cuts.of(self.cuts.given)
+        if may_skip and (cut.whole == 1 or cut.bounds == self._part_of_batch(self.cuts.given)):
             with suppress(TypeError, RuntimeError):  # it cannot be copied
-                self._stand_in = deepcopy(batch), cut
-        self._loading.popleft()
-        while len(self._loading) > self.source.prefetched:  # a restored loader has left them out
-            self._loading.popleft()
-            self._given += 1
+                loading.stand_in = deepcopy(batch), cut
+        drawn = self.order.drawn
+        drawn.popleft()
+        while len(drawn) > self.source.prefetched:  # a restored loader has left them out
+            drawn.popleft()
+            self.cuts.given += 1
             self.began_at -= 1
         return batch
 
     def _indices(self) -> Iterator[Any]:
         """Return what torch takes for the iterator over its sampler."""
-        if self._latest is None:  # otherwise, the loader's processes start again
-            with self._common_random_state():
-                self._chosen = iter(self._sampler)
-        return Indices(self._own_indices(), self._chosen)
+        if self.order.stage is OrderStage.NEW:  # otherwise, the loader's processes start again
+            with self.order.common_numbers(self.began_at):
+                self.order.chosen = iter(self.order.sampler)
+        return Indices(self._own_indices(), self.order.chosen)
 
     def _own_indices(self) -> Iterator[Any]:
         """Yield this worker's sample indices for each remaining batch."""
-        for number, batch in enumerate(
-            chain([*self._loading], self._sample_batches()), self._given
-        ):
+        batches = chain([*self.order.drawn], self._sample_batches())
+        for number, batch in enumerate(batches, self.cuts.given):
             digest = digest_of_indices(batch)
             if count_indices(batch) > 1:
                 own = self._cut(number, len(batch), digest)
                 yield batch if own == slice(0, len(batch)) else batch[own]
             else:
-                self._cuts[number] = Cut(digest=digest)
+                self.cuts.by_number[number] = Cut(digest=digest)
                 yield batch
 
     def _sample_batches(self) -> Iterator[Any]:
         """Yield the sampler's remaining index batches, drawn with the workers' shared seed."""
-        end = object()
-        draws_once = draws_only_at_start(self._sampler)
         while True:
-            place = self._rank_for_reordering()
-            may_draw = self._latest is None or self._is_reordered or not draws_once
-            with self._common_random_state() if may_draw else nullcontext():
-                if place is not None:
-                    self._chosen = reorder_for_worker(self._chosen, *place)
-                batch = next(self._chosen, end)
-            if batch is end:
+            steps = self._loaders.steps
+            place = steps.place if steps and self.trains and not self._has_state else (0, 1)
+            batch = self.order.draw(self.source, self.began_at, place)
+            if batch is END:
                 return
-            if not self.source.size:
-                self.source.has_groups = count_indices(batch) > 1 and repeats_every_sample(batch)
-                self.source.size = max(1, count_indices(batch))
-            if self._latest is None:
-                self._note_order(digest_of_indices(batch))
-            self._latest = batch
-            self._loading.append(batch)
             yield batch
 
-    def _note_order(self, first_batch: int) -> None:
-        sampler = getattr(self._sampler, "sampler", self._sampler)
-        is_new = first_batch not in self._loaders.first_batches
-        shuffles = isinstance(sampler, SHUFFLING) and getattr(sampler, "shuffle", True)
-        self.source.is_shuffled = shuffles and is_new
-        self._loaders.first_batches.add(first_batch)
-
-    def _rank_for_reordering(self) -> tuple[int, int] | None:
-        """Return (rank, workers) once, when this worker may reorder its batches; else None."""
-        steps = self._loaders.steps
-        if steps is None or not self.trains or self._is_reordered or steps.place[1] == 1:
-            return None
-        if self._latest is None or self._has_state or not self.source.is_shuffled:
-            return None
-        self._is_reordered = True
-        return steps.place
-
-    def _next_stream_batch(self) -> Any:
+    def _next_of_stream(self) -> Any:
         self.source.size = self.loader.batch_size or 1
-        collated = self._given + self.source.prefetched
-        self._proxy.set_part(self._batch_slice(collated))
-        for number in range(collated if self._given else 0, collated + 1):
+        collated = self.cuts.given + self.source.prefetched
+        self.loading.proxy.set_part(self._part_of_batch(collated))
+        for number in range(collated if self.cuts.given else 0, collated + 1):
             self._cut(number, self.source.size)
-        with self._common_random_state():
-            batch, digest = next(self.inner)
-        self._cuts[self._given] = self._cuts.get(self._given, Cut())._replace(digest=digest)
+        with self.order.common_numbers(self.began_at):
+            batch, digest = next(self.loading.iterator)
+        self.cuts.by_number[self.cuts.given] = self.cuts.of(self.cuts.given)._replace(digest=digest)
         return batch
 
     def close(self, is_complete: bool) -> None:
         """Note that the script has read this pass to its end, or has left it."""
         if not self.is_open:
             return
-        self.is_open = False
-        self._is_complete = is_complete
+        if is_complete:
+            self.stage = PassStage.COMPLETE
+        elif 0 < self.unused <= 2 and self.cuts.given <= 2:
+            self.stage = PassStage.LEFT_AT_ONCE
+        else:
+            self.stage = PassStage.LEFT
         if not (self._has_state or self.loader.persistent_workers):
-            self.inner = None
+            self.loading.iterator = None
         if self.steps and is_complete:
             self._count_skipped_batches()
-        if self._proxy.indices == self._indices:
-            self._proxy.indices = None
-        self.is_abandoned = not is_complete and 0 < self.unused <= 2 and self._given <= 2
+        if self.loading.proxy.indices == self._indices:
+            self.loading.proxy.indices = None
         is_used_up = not self.unused and not (is_complete and self.source.prefetched_batches)
         self.is_pending = self.trains and not is_used_up
         if self.trains and is_used_up:
@@ -748,11 +623,11 @@ class _LoaderIterator:
         return self._pass.next()
 
     def __len__(self) -> int:
-        return len(self._pass.inner)
+        return len(self._pass.loading.iterator)
 
     def _reset(self, loader: Any) -> None:
         """Begin another pass with the same processes. A loader that keeps its iterator calls it."""
-        inner = self._pass.inner
+        inner = self._pass.loading.iterator
 
         def start(loader: Any) -> Any:
             inner._reset(loader)
@@ -762,7 +637,7 @@ class _LoaderIterator:
         self._pass = self._loaders.begin_pass(start, loader)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._pass.inner, name)
+        return getattr(self._pass.loading.iterator, name)
 
     def __del__(self) -> None:
         self._pass.close(is_complete=False)

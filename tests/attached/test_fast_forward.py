@@ -187,7 +187,7 @@ def test_a_plain_loop_gets_the_past_of_the_run(project: Project, place: Rendezvo
 
 
 @pytest.mark.long
-def test_a_loop_that_stops_while_it_catches_up_fails_alone(
+def test_a_loop_that_stops_while_it_fast_forwards_fails_alone(
     project: Project, place: RendezvousAddress
 ) -> None:
     first, second = join(project, place, "LAST_STEP = 40" + LOOP, code=1)

@@ -18,9 +18,9 @@ from collections.abc import Callable
 from decent.files.worker_log import say
 from decent.runtime.shared.waiting import Reminder, Stalls, name_workers
 from decent.runtime.training_process.session import PeerSession
-from decent.user_scripts.division import POLL_S, StepDivision
-from decent.user_scripts.gossip import AttachedGossip
-from decent.worker.parts.positions import PeerPosition, Positions, expected_step_s
+from decent.user_scripts.division.reports import POLL_S
+from decent.user_scripts.division.split import StepDivision
+from decent.worker.parts.positions import PeerPosition, expected_step_s
 from decent.worker.wire.messages import Restore
 
 LEAST_CHANGE = 0.01
@@ -57,17 +57,11 @@ class RestoreDetector:
 class Restores:
     """This worker's side of the restores."""
 
-    def __init__(
-        self,
-        gossip: AttachedGossip,
-        session: PeerSession,
-        division: StepDivision,
-        positions: Positions,
-    ) -> None:
-        self._gossip = gossip
+    def __init__(self, session: PeerSession, division: StepDivision) -> None:
         self._common = session.common_model
-        self._division = division
-        self._positions = positions
+        self._gossip = division.gossip
+        self._reports = division.reports
+        self._positions = division.chooser.positions
 
     def undo(self) -> None:
         """Take the write back, because the run is past the step to which it belongs."""
@@ -80,13 +74,13 @@ class Restores:
         If the script begins a pass now, `pass_end` is the step at which the last one was to end.
         """
         positions = self._positions
-        division = self._division
+        reports = self._reports
         step = positions.step
         say(f"worker {self._gossip.world.me}, step {step}: the script has replaced its weights")
         self._common.set_model_aside()
-        division.exchange(at_once=True)
-        number = division.restore.number + 1
-        division.restore = Restore(number, 0 if pass_end is None else step)
+        reports.exchange(at_once=True)
+        number = reports.restore.number + 1
+        reports.restore = Restore(number, 0 if pass_end is None else step)
         last = max(step, positions.lead, min(pass_end or 0, step + LATE_STEPS_IN_PASS)) + LATE_STEPS
 
         def may_restore(peer: PeerPosition) -> bool:
@@ -95,11 +89,11 @@ class Restores:
 
         self._wait_for(may_restore)
         self._common.expect_restored()
-        division.restore = division.restore._replace(number=number + 1)
+        reports.restore = reports.restore._replace(number=number + 1)
         self._wait_for(lambda peer: peer.part.restore.number == number)
         self._common.load_restored()
-        if division.restore.step > step:
-            positions.step = division.restore.step
+        if reports.restore.step > step:
+            positions.step = reports.restore.step
             self._gossip.advance_without_training(positions.step)
 
     def _wait_for(self, is_awaited: Callable[[PeerPosition], bool]) -> None:
@@ -107,7 +101,7 @@ class Restores:
         stalls = Stalls()
         with Reminder(world.me, world.report) as reminder:
             while not self._gossip.is_stopped:
-                self._division.exchange(at_once=True)
+                self._reports.exchange(at_once=True)
                 self._take_latest_step()
                 awaited = [
                     worker
@@ -122,7 +116,7 @@ class Restores:
                 self._gossip.poll_while_waiting()
 
     def _take_latest_step(self) -> None:
-        own = self._division.restore
+        own = self._reports.restore
         if own.step:
             steps = [peer.part.restore.step for peer in self._positions.peers.values()]
-            self._division.restore = own._replace(step=max([own.step, *steps]))
+            self._reports.restore = own._replace(step=max([own.step, *steps]))

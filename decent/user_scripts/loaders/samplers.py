@@ -4,6 +4,7 @@ import math
 import zlib
 from collections import UserDict
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import groupby, islice
 from operator import index
@@ -25,10 +26,22 @@ DIGESTED = 8
 """indices of a batch on which its digest depends"""
 MOST_FIELDS = 16
 """of a batch that count for its width; a long list would take time in every step"""
+WITHOUT_PROCESSES = {"num_workers": 0, "timeout": 0}
+
+
+@contextmanager
+def with_settings(loader: Any, settings: dict[str, Any]) -> Iterator[None]:
+    """Give `loader` other attributes during the block, also those that torch forbids to change."""
+    own = {name: vars(loader)[name] for name in settings}
+    vars(loader).update(settings)
+    try:
+        yield
+    finally:
+        vars(loader).update(own)
 
 
 class SamplerProxy:
-    """Replaces a DataLoader's sampler, so that only this worker's slice of a batch is loaded.
+    """Replaces a DataLoader's sampler, so that only this worker's part of a batch is loaded.
 
     Persistent loader processes keep the same proxy across epochs.
 
@@ -46,17 +59,17 @@ class SamplerProxy:
     def __len__(self) -> int:
         return len(self.sampler)
 
-    def slicing_collate_fn(self, loader: Any) -> Callable[[Any], Any]:
+    def collating_part(self, loader: Any) -> Callable[[Any], Any]:
         """Return a function that gives this worker's part of a stream's batch, and a digest."""
         if self._part is None:
             self._part = torch.zeros(len(WHOLE), dtype=torch.float64, device="cpu")
             if loader.num_workers:
                 self._part.share_memory_()  # type: ignore[no-untyped-call]
         part = None if loader.batch_sampler is None else self._part
-        return _CollateBatchSlice(loader.collate_fn, part)
+        return _CollatePart(loader.collate_fn, part)
 
     def set_part(self, bounds: BatchSlice) -> None:
-        """Set the slice of each batch that is collated from now on."""
+        """Set the part of each batch that is collated from now on."""
         assert self._part is not None
         self._part.numpy()[:] = bounds
 
@@ -83,7 +96,7 @@ def forward_state(stand_in: object, original: object) -> None:
 
 
 @dataclass
-class _CollateBatchSlice:
+class _CollatePart:
     collate: Callable[[Any], Any]
     part: torch.Tensor | None
     """None if the stream yields batches of its own"""

@@ -1,0 +1,1 @@
+"""Divide the steps of one training among the workers. Begin with `split`."""
