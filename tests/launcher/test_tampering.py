@@ -1,7 +1,7 @@
 """Copies of an interrupted run are changed in one way at a time: what `--resume` reports.
 
 Everything is found before a process is started or a file is written. What the audit says of a
-finished run is in `observe/test_tampering.py`; docs/files.md has the table of both.
+finished run is in `observe/test_tampering.py`.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Replaces the machines of a run again and again, in virtual time, for docs/measurements.md.
+"""Replaces the machines of a run again and again, in virtual time, and counts what grows.
 
     PYTHONPATH=tests python -m machine.turnover [MACHINES]
 
@@ -101,7 +101,7 @@ def _counts(host: Host) -> tuple[float, ...]:
     return (
         len(msgspec.json.encode(host.servers.files)) / 1000,
         len(host.mirror.machines),
-        len(host.mirror._messages) + max(len(link.their_bases) for link in links),
+        len(host.mirror._received) + max(len(link.their_bases) for link in links),
         max(len(run._texts) for run in host.server._runs.values()),
         len(Endpoints(host.folder.path).find_relays().places),
         host.clients,

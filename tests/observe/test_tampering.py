@@ -1,7 +1,6 @@
 """Copies of a finished run are changed in one way at a time: what `decent report --audit` reports.
 
-What a resumption says of an unfinished one is in `launcher/test_tampering.py`; docs/files.md
-has the table of both.
+What a resumption says of an unfinished one is in `launcher/test_tampering.py`.
 """
 
 import json

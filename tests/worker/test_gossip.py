@@ -13,6 +13,7 @@ from decent.dynamics import Acid, PlainGossip
 from decent.observe.audit.balance import audit
 from decent.observe.audit.render import summarise
 from decent.schedule import Poisson, stream
+from decent.simulation.cluster import LedgerStart
 from decent.testing import Cluster, Limits, Network, StepClock, cluster
 from decent.topology import Link, Topology, family
 from decent.worker import Worker
@@ -127,8 +128,8 @@ def test_the_merge_has_every_step_once_whatever_the_network_does(
     make = c._make
     assert make is not None
 
-    def make_with_weight(me: int, epoch: int, lines: int | None) -> Worker:
-        worker = make(me, epoch, lines)
+    def make_with_weight(me: int, epoch: int, start: LedgerStart) -> Worker:
+        worker = make(me, epoch, start)
         worker.means.weight = weights[me]
         return worker
 

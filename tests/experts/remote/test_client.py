@@ -159,7 +159,7 @@ LIES: dict[str, tuple[Liar, str]] = {
     "dtype": (answered(lambda x: x.double()), "sent velocities torch.float64"),
     "not finite": (answered(lambda x: x * torch.inf), "not finite"),
     "nothing in it": (lambda r, _: protocol.encode(Answer(r.seq)), "Answer with 0 tensors"),
-    "another message": (lambda r, _: protocol.encode(CallerHello(r.seq)), "invalid answer: Hello"),
+    "another message": (lambda r, _: protocol.encode(CallerHello(r.seq)), "answer: CallerHello"),
     "noise": (lambda r, _: [b"noise"], "sent an invalid message"),
     "nothing": (lambda r, _: [], "has not answered in 0.3 s"),
     "refusal": (
