@@ -134,9 +134,9 @@ class PartLimits(TypedDict, total=False):
     repeats_fully: bool
     """whether it has to load and compute each step while it catches up"""
     copies_databases: bool
-    """whether it writes to a large database (see `attached.files`)"""
+    """whether it writes to a large database (see `user_scripts.files`)"""
     needs_rank_zero: bool
-    """whether it works only with the rank 0 (see `attached.main_process`)"""
+    """whether it works only with the rank 0 (see `user_scripts.main_process`)"""
 
 
 class WorkerStatus(TypedDict, total=False):

@@ -1,7 +1,6 @@
 """Explain a wait that has no time limit, while the waiting thread is blocked.
 
-docs/troubleshooting.md lists all waits. A worker's loops use `runtime.shared.waiting`, which also
-informs the launcher.
+A worker's loops use `runtime.shared.waiting`, which also informs the launcher.
 """
 
 import os

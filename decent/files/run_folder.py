@@ -1,4 +1,4 @@
-"""The names of all files in a run folder. docs/files.md lists them with these descriptions."""
+"""The names of all files in a run folder."""
 
 import os
 import zlib

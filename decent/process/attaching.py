@@ -153,7 +153,7 @@ def _refuse_several_processes(world: World, *_: Any) -> None:
 
 @contextmanager
 def retrying_with_other_parts(world: World, script: ScriptObserver | None) -> Iterator[None]:
-    """Ask for a restart if the script fails on its part of a batch (see `attached.limits`)."""
+    """Ask for a restart if the script fails on its part of a batch (see `user_scripts.limits`)."""
     try:
         yield
     except (Exception, SystemExit) as raised:

@@ -1,6 +1,6 @@
 """Say what a worker waits for, in its log and in the launcher's display.
 
-A wait either has a time limit, or is explained every REMIND_S (see docs/troubleshooting.md).
+A wait either has a time limit, or is explained every REMIND_S.
 """
 
 import time

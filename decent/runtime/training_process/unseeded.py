@@ -2,7 +2,7 @@
 
 Otherwise each worker would draw another validation set, and train on those of the others. This
 covers `default_rng()` of NumPy, and `seed()` of NumPy, `random` and torch. Splits from other
-sources are not prevented, but reported (see `attached.agreement`).
+sources are not prevented, but reported (see `user_scripts.agreement`).
 """
 
 import hashlib

@@ -1,5 +1,5 @@
 """The messages between workers: small typed records, each with at most one payload, a chunk of a
-vector. `frames` has their format on the wire, and docs/protocol.md the specification."""
+vector. `frames` has their format on the wire, and docs/protocol.md an outline."""
 
 from collections.abc import Callable
 from enum import IntEnum
@@ -160,7 +160,7 @@ class SharedValue(NamedTuple):
 
 
 class Restore(NamedTuple):
-    """How far a worker is with weights that its script has restored (see `attached.restores`).
+    """How far a worker is with weights that its script has restored (see `training.restores`).
 
     `number` rises when it begins to wait for its peers, and again when that wait ends. If its
     script begins a pass then, it is to do so at `step`.
@@ -181,7 +181,7 @@ MAX_ITEM_LENGTH = 256
 
 
 class Tenure(NamedTuple):
-    """How long a worker has kept up, and its request for a state (see `attached.catching_up`).
+    """How long a worker has kept up, and its request for a state (see `fast_forward`).
 
     It has kept up with the run `since` that step; `NOT_YET` while it catches up. Then it may hold
     the state of the step `stored`. Its latest `request` asks the worker `source` for an `item` of
@@ -529,7 +529,7 @@ class Shown(Message, frozen=True):
 
 
 class Rounded(Message, frozen=True):
-    """Like `shown`, if the request has `may_round`: in the code of `gossip.rounding`, for z = 0."""
+    """Like `shown`, if the request has `may_round`: in the code of `codes.grid`, for z = 0."""
 
     chunk: Count
     asked_s: Real
@@ -703,7 +703,7 @@ class Content(msgspec.Struct, frozen=True, array_like=True):
     """The metadata of an update: its sender `origin`, sequence `number` and model `piece`.
 
     `root` identifies the initial common model. `previous` is the checksum of the sender's update
-    before. The numbers after those of the pieces stand for blocks (see `continuous.blocks`).
+    before. The numbers after those of the pieces stand for stripes (see `continuous.stripes`).
     In place of `layers`, a dense update has its bits for each value, and one in factors has 3.
     """
 
@@ -772,7 +772,7 @@ class Update(ContinuousMessage, frozen=True):
 
 
 class Proposal(ContinuousMessage, frozen=True):
-    """A sparse vector for the worker that collects `block` (see `continuous.blocks`).
+    """A sparse vector for the worker that collects the stripe `block`.
 
     That worker sends the sum on, as updates whose piece is the block's number.
     """

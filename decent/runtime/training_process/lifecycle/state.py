@@ -213,5 +213,5 @@ def _choose_lr_power(world: World, settings: WorkerSettings, optimizers: list[Op
         return 0.0
     power = scaled_rates.joint_lr_scaling_power(settings.method.schedule, optimizers)
     if world.is_attached and power == 1 and not world.config.has_sites:
-        return 0.0  # `attached.step_size` has its own factor for Adam
+        return 0.0  # `user_scripts.step_size` has its own factor for Adam
     return power
