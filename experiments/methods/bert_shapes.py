@@ -27,7 +27,6 @@ sys.path[0] = str(HERE.parent)
 
 from stored_tables import Row, store_rows  # noqa: E402
 
-from decent.dynamics import PlainGossip  # noqa: E402
 from decent.runtime.communicator.calibration import measure_costs, with_factors  # noqa: E402
 from decent.schedule import Continuous, Poisson, stream  # noqa: E402
 from decent.simulation.cluster import Cluster, Pace  # noqa: E402
@@ -35,8 +34,15 @@ from decent.system.tuning import keep_freed_memory, set_blas_threads  # noqa: E4
 from decent.testing import Limits, Network, StepClock, cluster  # noqa: E402
 from decent.topology import Link, family  # noqa: E402
 from decent.topology.capacity import CHUNK  # noqa: E402
-from decent.worker import codecs  # noqa: E402
-from decent.worker.costs import WorkCosts  # noqa: E402
+
+try:
+    from decent.dynamics import PlainGossip
+    from decent.worker.codes import codecs
+    from decent.worker.costs import WorkCosts
+except ImportError:  # `next_to_release` also runs this file with the decent of RELEASE
+    from decent.dynamics import Gossip as PlainGossip
+    from decent.worker import codecs
+    from decent.worker.costs import Costs as WorkCosts
 
 LAYER = [(768, 768), (768,)] * 4 + [(3072, 768), (3072,), (768, 3072), (768,)] + [(768,)] * 4
 SHAPES = (30522, 768), (512, 768), (2, 768), (768,), (768,), *LAYER * 12
