@@ -117,7 +117,7 @@ class ChurnedRun:
             encodes_heartbeats=False,
             absent=churn.absent_at_start,
         )
-        ChurnReplay(self.cluster, _with_late_starts(churn, start_s))
+        ChurnReplay(self.cluster, _with_late_starts(churn, start_s), before=lambda: None)
 
     def _make_worker(self, me: int, epoch: int = 0, ledger_start: object = None) -> Worker:
         config = self._config
@@ -210,7 +210,9 @@ def _with_late_starts(churn: Churn, start_s: float) -> Churn:
             next_s[each.worker] = each.at_s
         elif each.at_s + start_s < next_s.get(each.worker, math.inf):
             changes.append(each._replace(at_s=each.at_s + start_s))
-    return churn._replace(changes=tuple(sorted(changes)))
+    changes.sort()
+    numbers = *range(churn.first), *(each.worker for each in changes)
+    return replace(churn, changes=tuple(changes), names=tuple(map(str, numbers)))
 
 
 def fail_regularly(steps: int = 200, seeds: Sequence[int] = (1, 2)) -> Iterator[dict[str, Any]]:
@@ -231,7 +233,7 @@ def replay(traces: Sequence[Path]) -> Iterator[dict[str, Any]]:
         churn = read_churn(path)
         changes = tuple(each._replace(at_s=each.at_s / COMPRESSION) for each in churn.changes)
         yield _row(
-            path.name, churn._replace(changes=changes), round(changes[-1].at_s / STEP_S) - 10, 1
+            path.name, replace(churn, changes=changes), round(changes[-1].at_s / STEP_S) - 10, 1
         )
 
 
