@@ -1,7 +1,7 @@
 """The devices that torch can use on this machine, whatever their kind, and its CPU threads."""
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any
 
@@ -57,11 +57,10 @@ def describe_accelerators() -> list[str]:
 @cache
 def most_precise_dtype(device: torch.device) -> torch.dtype:
     """Return the most precise float dtype of `device`: float64, or float32 (as on mps)."""
-    try:
+    with suppress(TypeError, RuntimeError):
         torch.zeros(1, dtype=torch.float64, device=device).add_(1)
-    except TypeError, RuntimeError:
-        return torch.float32
-    return torch.float64
+        return torch.float64
+    return torch.float32
 
 
 def generator_states() -> dict[str, list[torch.Tensor]]:

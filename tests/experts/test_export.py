@@ -135,6 +135,12 @@ def test_the_exported_code_does_not_import_decent() -> None:
     assert "from decent" not in text
 
 
+@pytest.mark.parametrize("module", ["mixture", "pipeline", "owners_pipeline"])
+def test_the_exported_code_runs_on_older_pythons_than_decent(module: str) -> None:
+    text = bundle_source(f"decent.experts.export.{module}", networks.BUILT_IN.values())
+    assert ast.parse(text, feature_version=(3, 10)).body
+
+
 def test_merged_adapters_leave_an_ordinary_network() -> None:
     pytest.importorskip("diffusers")
     pytest.importorskip("peft")
