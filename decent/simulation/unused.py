@@ -24,7 +24,7 @@ NOTICE = "these settings have no effect on this run: "
 
 # In the patterns below, * stands for the rest of a key.
 GRAPH = "topology.name"
-LINKS = "topology.links"
+LINKS = "topology links"
 """no key of a configuration: it stands for the latencies and bandwidths in a topology's file"""
 LINK_KEYS = tuple(f"simulation.{key}" for key in ("latency_s", "bandwidth_mbps", "jitter", "loss"))
 OF_TOP_K = ("exchange.share", "exchange.bits")

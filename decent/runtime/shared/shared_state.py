@@ -75,7 +75,7 @@ class SharedState:
     copy_delay = SharedInteger(8)
     """local steps that the values of a model on a GPU take to reach row 0; written by training"""
     met_step = SharedInteger(9)
-    """see `Worker.synchronised_step`; written by the communicator"""
+    """see `MeanModel.step`; written by the communicator"""
     mixed_workers = SharedInteger(10)
     """see `MixingMeter.workers`; written by the communicator"""
     cpu_ms = SharedInteger(11)

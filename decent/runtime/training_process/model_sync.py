@@ -347,7 +347,10 @@ class ModelSync:
             self._copy_to_model()
 
     def replace_parameters(self, vector: Vector) -> None:
-        """Replace the shared parameter vector by `vector`, and load it into the model."""
+        """Replace the shared parameter vector by `vector`, and load it into the model.
+
+        Call `close` next, because later transfers would still use the former vector.
+        """
         self._vector = vector
         self.copy_to_model()
 

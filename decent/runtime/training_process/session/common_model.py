@@ -77,7 +77,7 @@ class CommonModelAccess:
 
     @property
     def met_step(self) -> int:
-        """The current step if the common model has all steps (see `Worker.synchronised_step`)."""
+        """The current step if the common model has all steps (see `MeanModel.step`)."""
         return self._shared.met_step
 
     def take_common_model(self) -> None:
