@@ -19,6 +19,8 @@ from real.runs import Command, Project, wait_until
 
 from attached.breaks import BATCHES, EPOCHS, LATER_EPOCH, Habits, habits
 from decent.launcher.rendezvous import RendezvousAddress
+from decent.user_scripts.fast_forward.past import Past
+from decent.user_scripts.files import CLOCK_TICK_NS
 
 pytestmark = pytest.mark.real
 CHECKPOINT_EVERY = 6
@@ -190,6 +192,15 @@ def test_any_script_goes_on_at_a_new_machine(
 ) -> None:
     with new_project(tmp_path, ways._replace(patience=EPOCHS)) as project:
         replace_machine(project, place, step)
+
+
+def test_a_save_is_told_from_the_next_test_however_soon_that_comes(tmp_path: Path) -> None:
+    past = Past()
+    for step in (1, 2):
+        past.begin_step(step, is_replaying=True)
+        past.on_test()
+        (tmp_path / str(step)).touch()
+    assert (tmp_path / "1").stat().st_mtime_ns < past.test_times_ns[2] - CLOCK_TICK_NS
 
 
 def test_a_script_without_its_past_may_not_replace_its_best_model(tmp_path: Path) -> None:

@@ -27,6 +27,7 @@ from torch import Tensor
 
 from decent.runtime.shared.patching import replace_attribute
 from decent.runtime.shared.project import DECENT
+from decent.user_scripts.files import CLOCK_TICK_NS
 from decent.user_scripts.sums.variables import is_own_file
 
 READERS = "item", "tolist", "numpy", "__float__", "__int__", "__bool__"
@@ -112,8 +113,10 @@ class Past:
     def on_test(self) -> None:
         """Note that the script has ended a pass, or evaluates its model."""
         self.is_on_batch = False
-        if len(self.test_times_ns) < 2:
-            self.test_times_ns.setdefault(self._step, time.time_ns())
+        if len(self.test_times_ns) < 2 and self._step not in self.test_times_ns:
+            if self.is_replaying:  # so that the times of files show which were saved before it
+                time.sleep(2 * CLOCK_TICK_NS / 1e9)
+            self.test_times_ns[self._step] = time.time_ns()
 
     def on_save(self) -> None:
         """Note that the script saves or copies its model."""
