@@ -25,7 +25,7 @@ PACKAGES = "lib/python3.14/site-packages"
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 EXTRAS: dict[str, list[str]] = PROJECT["optional-dependencies"]
 
-TOOLS = ["msgpack", "pytest", "pytest-timeout", "pytest-xdist"]
+TOOLS = ["ipykernel", "msgpack", "nbclient", "pytest", "pytest-timeout", "pytest-xdist"]
 
 OWN = "lowest_extras.py"
 UNCHANGED = "attached/test_frameworks.py::test_a_generated_script"
