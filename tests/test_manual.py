@@ -74,8 +74,8 @@ def pages_with_commands() -> list[Path]:
 
 def adapted(command: str) -> str:
     """Return a command in the form that the test runs."""
-    # No other site joins here.
-    command = command.replace(" --private", " --private --wait 0 --set work.min_sites=1")
+    if "decent simulate" not in command:  # no other site joins here
+        command = command.replace(" --private", " --private --wait 0 --set work.min_sites=1")
     if "pip install" in command:  # it must not change the environment of the tests
         return f'(cd "{ROOT}" && {command} --dry-run)'
     return " ".join([command, *(more for words, more in SHORTER.items() if words in command)])

@@ -136,7 +136,7 @@ def replace_machine(project: Project, place: RendezvousAddress, step: int) -> No
             each.mark("slow")
         stop.unlink()
         wait_until(lambda: "has caught up" in own.log.read_text(), disks[1].describe)
-        arrived = len(rows_in(own.log.read_text()))
+        arrived = len(rows_in(own.log.read_text().partition("has caught up")[0]))
         wait_until(lambda: len(rows_in(own.log.read_text())) > arrived + 2, disks[1].describe)
         first.kill()
         (disks[1].folder / "marks" / "slow").unlink()
