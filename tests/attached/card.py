@@ -20,7 +20,7 @@ DEFAULTS |= {"spills": 0, "retries": 0, "plain_error": 0, "batch_norm": 0, "summ
 DEFAULTS |= {"loading_s": 0}
 given = (each.split("=") for each in sys.argv[1:])
 card = DEFAULTS | {name: json.loads(f"[{values}]")[: ME + 1][-1] for name, values in given}
-done_s = 0.0
+done_s = time.monotonic()  # from 0, it could be a sum over samples
 reserved = 0
 shapes = set()
 read = torch.Tensor.item
