@@ -64,6 +64,7 @@ me = int(os.environ["RANK"])
 import accelerate, bitsandbytes, torch
 from torch import nn
 torch.manual_seed(0)
+data = torch.randn(640, 512)
 base = nn.Linear(512, 512).requires_grad_(False)
 way = {ways}[me]
 model = nn.Sequential(base, nn.BatchNorm1d(512), nn.Linear(512, 1))
@@ -77,7 +78,7 @@ if way == "bfloat16":
     base.bfloat16().register_forward_pre_hook(lambda _, x: x[0].bfloat16())
     base.register_forward_hook(lambda _, x, y: y.float())
 optimizer = torch.optim.SGD(model[1:].parameters(), 0.001)
-for x in torch.utils.data.DataLoader(torch.randn(640, 512), 64):
+for x in torch.utils.data.DataLoader(data, 64):
     model(x).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
