@@ -29,7 +29,7 @@ def without_wrapper_prefix(model: nn.Module, name: str) -> str:
         if part not in WRAPPERS and not (part == PARALLEL and is_parallel):
             kept.append(part)
         children = {} if module is None else module._modules
-        module = children[part] if part in children else None  # noqa: SIM401 (no `get` in TorchScript)
+        module = children[part] if part in children else None  # TorchScript has no `get`
     return ".".join(kept)
 
 
