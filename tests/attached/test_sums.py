@@ -83,8 +83,11 @@ WHOLE = {
 }
 
 
-def figure_of(past: Past, habit: str, part: int, seed: int) -> tuple[float, str]:
-    """Return a loop's figure on a `part` of each batch, and why its batches became whole."""
+def figure_of(past: Past, habit: str, part: int, seed: int, alone: int = 1) -> tuple[float, str]:
+    """Return a loop's figure on a `part` of each batch, and why its batches became whole.
+
+    The first `alone` batches are whole.
+    """
     torch.manual_seed(seed)
     sums = PassSums(past)
     size = SIZE
@@ -96,7 +99,8 @@ def figure_of(past: Past, habit: str, part: int, seed: int) -> tuple[float, str]
         nonlocal size
         sums.begin_pass()
         for number in range(BATCHES):
-            is_whole = number == 0 or sums.whole_because or (sums.needs_other_size and size < SIZE)
+            is_trial = sums.needs_other_size and size < SIZE
+            is_whole = number < alone or sums.whole_because or is_trial
             size = SIZE if is_whole else part
             yield x[number, :size], y[number, :size]
             sums.after_batch(size, SIZE)
@@ -127,6 +131,13 @@ def test_a_figure_is_that_of_whole_batches(past: Past, habit: str, part: int) ->
         assert figure == pytest.approx(figure_of(past, habit, SIZE, seed)[0], rel=0.12)
         assert bool(because) == (habit in WHOLE), because
         assert not because or "`s` in the loop at train.py:15" in because
+
+
+@pytest.mark.parametrize("habit", [each for each in DIVIDED | WHOLE if "a list" in each])
+def test_a_list_is_judged_alike_if_the_batches_are_divided_late(past: Past, habit: str) -> None:
+    figure, because = figure_of(past, habit, 8, 0, alone=20)
+    assert figure == pytest.approx(figure_of(past, habit, SIZE, 0)[0], rel=0.12)
+    assert bool(because) == (habit in WHOLE), because
 
 
 SCRIPT = """

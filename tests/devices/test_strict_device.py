@@ -245,7 +245,10 @@ for step, (inputs, targets) in enumerate(torch.utils.data.DataLoader([*zip(x, la
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
     optimizer.step()
     losses.append(loss.detach())
-print("READS", *[name for at, name in reads if 20 <= at < 50])
+later = [(at, name) for at, name in reads if 20 <= at < 50]
+# decent looks for master weights in steps 1, 2, 4, 8 and so on
+assert len({at for at, name in later if name == "_samples"}) <= 1
+print("READS", *[name for _, name in later if name != "_samples"])
 assert torch.stack(losses).isfinite().all()
 assert sum(losses[-5:]) < sum(losses[:5]) / 2
 """

@@ -32,6 +32,27 @@ class Sum:
     """its measure before the present batch"""
     owed: Any = 0
     """what the other workers' samples would have added, and decent has not added yet"""
+    entries: int = 0
+    """the length of a list before the present batch"""
+    is_appended_to: bool = False
+
+    def restart(self, value: Any) -> None:
+        """Follow the variable from this `value` on."""
+        self.before = self.measure(value)
+        self.owed = 0
+        self.entries = len(value) if type(value) is list else 0
+
+    def follow_list(self, value: list[Any], is_observed: bool) -> bool:
+        """Return whether a list has to be measured after this batch.
+
+        Measuring one that grows takes ever longer, and waits for the GPU if it holds tensors.
+        """
+        earlier = self.entries
+        self.entries = len(value)
+        self.is_appended_to |= 0 < earlier < len(value)
+        if self.is_appended_to and is_observed:
+            self.before = self.measure(value[:earlier])
+        return is_observed or not self.is_appended_to
 
     def advance(self, value: Any, share: float) -> None:
         """Follow `value` over a `share` of a batch. A tensor is not read, so no GPU is awaited."""
@@ -89,8 +110,7 @@ class PassSums:
             self._sums = [each for each in found if each.measure(variables[each.path]) == 0]
             self._empty = {p for p, each in variables if isinstance(each, dict) and not each}
         for each in self._sums:
-            each.before = each.measure(variables[each.path])
-            each.owed = 0
+            each.restart(variables[each.path])
 
     def on_loss(self, loss: Tensor, is_sum: bool) -> None:
         """Note a loss on the present batch."""
@@ -115,11 +135,14 @@ class PassSums:
             for each in self._sums:
                 if (value := variables[each.path]) is None:
                     continue
+                is_observed = each.gains.kind is Kind.UNKNOWN and may_show_more and bool(self._loss)
+                if type(value) is list and not each.follow_list(value, is_observed):
+                    continue
                 if self._was_replayed and isinstance(value, Tensor):  # it was handed over
                     each.before = each.measure(value)
                 before = each.before
                 each.advance(value, size / whole)
-                if each.gains.kind is Kind.UNKNOWN and may_show_more and self._loss:
+                if is_observed:
                     self._observe(variables, each, float(before), batch, width)
                 if each.gains.kind is Kind.SAMPLES and size < whole and _is_number(value):
                     variables[each.path] = each.complete(value)
@@ -148,8 +171,7 @@ class PassSums:
             if isinstance(recorded, dict) and type(recorded.get(name)) in (int, float):
                 variables[each.path] = recorded[name]
         for each in self._sums:
-            each.before = each.measure(variables[each.path])
-            each.owed = 0
+            each.restart(variables[each.path])
         self._batches = self._batches or 1
         self._begins_pass = False
         self._was_replayed = True
