@@ -1,10 +1,13 @@
 """Run the commands whose output the pages link to, and store it in docs/results.
 
+The figures of two sweeps replace those in docs/images.
+
 python docs/measure.py [NAME…]
 """
 
 import os
 import shlex
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -26,9 +29,13 @@ COMMANDS = {
         "python experiments/baselines/at_time.py runs/digits/curves.csv",
     ],
     "skew": ["decent sweep experiments/baselines/skew.toml"],
-    "gallery": ["decent sweep experiments/baselines/gallery.toml"],
+    "gallery": [
+        "decent sweep experiments/baselines/gallery.toml",
+        "decent report runs/gallery --x bytes --x seconds --y local_accuracy --y merged_accuracy",
+    ],
     "fashion": ["decent sweep experiments/baselines/fashion.toml"],
 }
+IMAGES = {"gallery": "gallery.svg", "fashion": "sweep.svg"}
 
 
 def store(name: str) -> None:
@@ -39,6 +46,8 @@ def store(name: str) -> None:
         parts.append(f"$ {command}\n{output}".replace(f"{clone}{os.sep}", ""))
     RESULTS.mkdir(exist_ok=True)
     (RESULTS / f"{name}.txt").write_text("\n".join(parts))
+    if name in IMAGES:
+        shutil.copy(clone / "runs" / name / "figure.svg", clone / "docs/images" / IMAGES[name])
 
 
 if __name__ == "__main__":
