@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from jobs.runs import DILOCOS, MACHINES, Job, Result, Run, execute
+from jobs.runs import MACHINES, Job, Result, Run, execute
 from msgspec import to_builtins
 from msgspec.structs import replace
 from searches import descend
@@ -43,9 +43,7 @@ class Contest:
         return {job: [self._result(run) for run in runs if run.job == job] for job in jobs}
 
     def together(self, run: Run) -> Result:
-        """Return the result of a run on two machines. DiLoCo is tuned first."""
-        if run.contender in DILOCOS:
-            run = self.tune_diloco(run)
+        """Return the result of a run on two machines."""
         return self._result(run)
 
     def tune_diloco(self, run: Run) -> Run:

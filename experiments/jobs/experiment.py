@@ -1,5 +1,6 @@
 """Time real jobs alone, with decent and with its rivals. This needs root."""
 
+import json
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -7,13 +8,14 @@ from typing import Any
 import msgspec
 from jobs import standings
 from jobs.contest import STORED, Contest
-from jobs.runs import RIVALS, Frozen, Job, Run
+from jobs.runs import DILOCOS, RIVALS, Frozen, Job, Run
 from jobs.standings import NAMES, Figures
 
 from decent.observe import style
 from experiments.tools.reproduce import Progress
 from experiments.tools.reproduce.provenance import KeptResults
 
+TUNED = STORED.with_name("diloco.json")
 COLOURS = {"default": style.VERMILION, "gossip": style.ORANGE}
 LONGEST = 1.25
 """Bars are cut off at this multiple of the time alone."""
@@ -27,15 +29,18 @@ class Settings(Frozen):
     tuning_seed: int
     contenders: dict[str, list[str]]
     jobs: dict[str, Job]
-    yardsticks: dict[str, Job]
+
+
+def download_models(plan: Settings) -> None:
+    from huggingface_hub import snapshot_download
+
+    for job in plan.jobs.values():
+        snapshot_download(job.model, allow_patterns=["*.json", "*.txt", "model.safetensors"])
 
 
 def measure(settings: dict[str, Any], progress: Progress) -> Figures:
-    from huggingface_hub import snapshot_download
-
     plan = msgspec.convert(settings, Settings)
-    for job in (plan.jobs | plan.yardsticks).values():
-        snapshot_download(job.model, allow_patterns=["*.json", "*.txt", "model.safetensors"])
+    download_models(plan)
     with TemporaryDirectory() as folder:
         keeps = plan.keep and STORED.parent.exists()  # an installed wheel has no results
         kept = KeptResults(STORED if keeps else Path(folder, STORED.name))
@@ -52,15 +57,12 @@ def compare(plan: Settings, contest: Contest, progress: Progress) -> Figures:
         links: dict[str, Figures] = {mbps: {} for mbps in plan.contenders}
         for mbps, contenders in plan.contenders.items():
             for contender in contenders:
-                progress(f"{name}: {NAMES[contender]}, {mbps} Mbit/s", done / (len(plan.jobs) + 2))
+                progress(f"{name}: {NAMES[contender]}, {mbps} Mbit/s", done / (len(plan.jobs) + 1))
                 run = Run(job, contender, plan.seeds[0], int(mbps))
+                if contender in DILOCOS:
+                    run = with_tuned_diloco(run, name)
                 links[mbps][contender] = _score(contest, run, alone, fastest_mbps)
         jobs[name] = {"alone": alone, "links": links}
-    yardsticks = {}
-    for name, job in plan.yardsticks.items():
-        progress(name, 1 - 1 / (len(plan.jobs) + 2))
-        result = contest.together(Run(job, "default"))
-        yardsticks[name] = {"loss": result["loss"], "accuracy": result["accuracy"]}
     times = {
         mbps: max(job["links"][mbps]["default"]["time"] for job in jobs.values())
         for mbps in plan.contenders
@@ -70,8 +72,16 @@ def compare(plan: Settings, contest: Contest, progress: Progress) -> Figures:
         "longest time": max(times.values()),
         "longest time by link": times,
         "jobs": jobs,
-        "yardsticks": yardsticks,
     }
+
+
+def with_tuned_diloco(run: Run, job_name: str) -> Run:
+    """Return the run with the outer rate and momentum that tune_diloco.py has stored."""
+    rows = json.loads(TUNED.read_text())["rows"]
+    [row] = [
+        each for each in rows if (each["job"], each["form"]) == (job_name, NAMES[run.contender])
+    ]
+    return msgspec.structs.replace(run, outer_lr=row["outer rate"], outer_momentum=row["momentum"])
 
 
 def _score(contest: Contest, run: Run, alone: Figures, fastest_mbps: int) -> Figures:

@@ -27,12 +27,7 @@ OUTER_STEPS = 4
 SHORT_PERIOD = 4
 """the steps between two outer steps of "diloco-often", which must divide the job's steps"""
 DILOCOS = "diloco", "diloco-often"
-METHODS = {
-    "default": [],
-    "gossip": ["--averaging", "gossip"],
-    "late": ["--set", "exchange.wait=0"],
-    "waiting": ["--set", "exchange.wait=0.9"],
-}
+METHODS = {"default": [], "gossip": ["--averaging", "gossip"]}
 RIVALS = "fp16", "powersgd", *DILOCOS
 KEPT_BYTES = 4_000_000_000
 """glibc keeps freed memory, or each step would spend time on page faults"""
@@ -56,7 +51,6 @@ class Job(Frozen):
     samples: int
     held_out: int
     batch: int
-    sampling: str = "random"
 
     @property
     def steps(self) -> int:
@@ -84,7 +78,6 @@ class Run(Frozen):
             f"--samples={job.samples}",
             f"--held-out={job.held_out}",
             f"--batch={batch}",
-            f"--sampling={job.sampling}",
             f"--seed={self.seed}",
         ]
         if self.contender in METHODS:
@@ -144,5 +137,4 @@ def _read_result(folder: Path, began_s: float) -> Result:
     summary = RunFolder(folder / "run").summary
     if summary.exists():
         result |= {key: read_json(summary).get(key) for key in ("sooner", "wall_s")}
-        result["waits"] = read_json(summary)["account"].get("waits", {}).get("steps", 0.0)
     return result

@@ -69,6 +69,15 @@ def test_jobs_use_no_run_of_other_code(tmp_path: Path, monkeypatch: pytest.Monke
     assert [contest.Contest(kept, 0, code).together(run)["loss"] for code in "aab"] == [1, 1, 2]
 
 
+def test_each_job_has_stored_settings_for_both_forms_of_diloco() -> None:
+    from jobs.experiment import with_tuned_diloco
+    from jobs.runs import DILOCOS, Run
+
+    for name in Experiment(HOME / "jobs").settings(fast=False)["jobs"]:
+        for form in DILOCOS:
+            assert with_tuned_diloco(Run(None, form), name).outer_lr > 0
+
+
 @pytest.mark.parametrize("best", [0.125, 1, 8])
 def test_the_search_finds_the_best_learning_rate(best: float) -> None:
     assert descend(lambda lr: abs(lr - best), 1) == best

@@ -23,7 +23,6 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--lr", type=float, required=True)
     for name in ("--samples", "--held-out", "--batch", "--seed"):
         parser.add_argument(name, type=int, required=True)
-    parser.add_argument("--sampling", default="random", help="of the encoder's batches")
     return parser.parse_args()
 
 

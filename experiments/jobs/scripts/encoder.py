@@ -23,7 +23,6 @@ trainer = transformers.Trainer(
         num_train_epochs=2,
         per_device_train_batch_size=options.batch,
         learning_rate=options.lr,
-        train_sampling_strategy=options.sampling,
         eval_strategy="epoch",
         save_strategy="epoch",
         seed=options.seed,
