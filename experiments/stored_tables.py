@@ -13,13 +13,19 @@ from experiments.tools.reproduce.provenance import describe_commit
 Row = dict[str, Any]
 
 
-def store_rows(folder: Path, part: str, measured: Iterable[Row]) -> None:
-    """Print each row as it is measured, and then store and show them all."""
-    commit = describe_commit()
+def print_rows(measured: Iterable[Row]) -> list[Row]:
+    """Print each row as it is measured, and return them all."""
     rows = []
     for row in measured:
         click.echo(row)
         rows.append(row)
+    return rows
+
+
+def store_rows(folder: Path, part: str, measured: Iterable[Row]) -> None:
+    """Print each row as it is measured, and then store and show them all."""
+    commit = describe_commit()
+    rows = print_rows(measured)
     (folder / "results").mkdir(exist_ok=True)
     text = json.dumps({"commit": commit, "rows": rows}, indent=1)
     (folder / "results" / f"{part}.json").write_text(text + "\n")

@@ -16,8 +16,7 @@ import xxhash
 from clothes_gossip import train_by_gossip
 from clothes_judge import CACHE, Judge
 
-from decent import config, experts, launcher
-from decent.errors import RuntimeFault
+from decent import experts
 from decent.experts.folder import manifest, store
 from decent.experts.folder.partition import Partition, open_partition, partition
 from decent.experts.model import settings
@@ -55,10 +54,9 @@ class Trial:
     experts: int = 8
     method: str = "features"
     common_share: float = 0.5
-    averaging: str = ""
-    """how one worker for each expert trains the common model; empty for one machine"""
     gossip_rate: float = 0.0
-    """If it is set, they gossip as in `decent experts run --hosts`, at so many times its rate."""
+    """If it is set, one worker for each expert trains the common model. They gossip as in
+    `decent experts run --hosts`, at so many times its rate."""
     overrides: tuple[str, ...] = ()
     strategies: tuple[str, ...] = ()
     """further strategies to draw with"""
@@ -146,8 +144,6 @@ def _run_ensemble(trial: Trial, divided: Partition) -> Figures:
     waits = 0.0
     if trial.gossip_rate:
         waits = train_by_gossip(divided, trial.experts, trial.gossip_rate)
-    elif trial.averaging:
-        _train_common_together(trial, divided)
     elif trial.common_share:
         common_s = _train(folder, COMMON)
     experts_s = max(_train(folder, expert_name(k)) for k in range(trial.experts))
@@ -155,8 +151,7 @@ def _run_ensemble(trial: Trial, divided: Partition) -> Figures:
     pipeline = store.open_pipeline(folder)
     figures = _measure(trial, divided, pipeline.ensemble())
     figures |= budget.ensemble_budget(budget.ensemble_records(divided))._asdict()
-    shares_cores = trial.averaging or trial.gossip_rate
-    figures |= {"seconds": None if shares_cores else seconds, "waits": waits}
+    figures |= {"seconds": None if trial.gossip_rate else seconds, "waits": waits}
     figures["strategies"] = {
         name: _measure_strategy(trial, divided, pipeline, name) for name in trial.strategies
     }
@@ -173,23 +168,6 @@ def _train(folder: Path, name: str) -> float:
     seconds = time.process_time() - begun_s
     trainer.keep()
     return seconds
-
-
-def _train_common_together(trial: Trial, divided: Partition) -> None:
-    """Train the common model with real workers, on as many samples as one machine would."""
-    keys = [
-        f"task.folder={divided.folder}",
-        f"seed={trial.seed}",
-        f"averaging={trial.averaging}",
-        f"workers={trial.experts}",
-        f"steps={divided.settings.common_steps // trial.experts}",
-        f"batch_size={trial.batch_size}",
-    ]
-    out = divided.folder / "together"
-    shutil.rmtree(out, ignore_errors=True)
-    outcome = launcher.launch(config.load("common-model", keys), out)
-    if outcome["faults"]:
-        raise RuntimeFault(f"the common model was not trained: {outcome['faults'][0]['what']}")
 
 
 def _measure(trial: Trial, divided: Partition, model: Model) -> Figures:

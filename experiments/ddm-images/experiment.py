@@ -48,13 +48,12 @@ def _changed(trial: Trial, **changes: Any) -> Trial:
 
 
 def _run_all(trials: Sequence[Trial], pool: Executor, progress: Progress) -> Results:
-    """Run the trials side by side, and then those that start several workers, one at a time."""
+    """Run the trials side by side."""
     results = {}
-    single = [trial for trial in trials if not trial.averaging]
-    for trial, figures in zip(single, pool.map(run_trial, single), strict=True):
+    for trial, figures in zip(trials, pool.map(run_trial, trials), strict=True):
         results[trial] = figures
         progress(f"training {len(results)} of {len(trials)}", len(results) / len(trials))
-    return results | {trial: run_trial(trial) for trial in trials if trial.averaging}
+    return results
 
 
 def _search(
@@ -132,7 +131,7 @@ def _row(name: str, trial: Trial, runs: list[Figures], default: Figures) -> Figu
         DISTANCE: estimate("distance"),
         "FLOPs": round(runs[0]["flops"] / default["flops"], 2),
         "time": round(runs[0]["serial_flops"] / default["serial_flops"], 2),
-        "seconds": None if trial.averaging else round(estimate("seconds")["mean"]),
+        "seconds": round(estimate("seconds")["mean"]),
         "batch": trial.batch_size,
         "learning rate": trial.lr,
     }

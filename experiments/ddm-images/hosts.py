@@ -28,7 +28,7 @@ HERE = Path(__file__).resolve().parent
 sys.path[0] = str(HERE.parent)
 
 import uplinks  # noqa: E402
-from stored_tables import Row, store_rows  # noqa: E402
+from stored_tables import Row, print_rows  # noqa: E402
 from uplinks import Uplink  # noqa: E402
 
 from decent.experts.training.evaluation import evaluate  # noqa: E402
@@ -189,10 +189,10 @@ def run_on_slow_links(bed: Testbed, folder: Path) -> Row:
 @click.option("--slow", is_flag=True, help="Use slow links and a firewall.")
 def main(slow: bool) -> None:
     if not slow:
-        store_rows(HERE, "hosts", map(measure, (False, True)))
+        print_rows(map(measure, (False, True)))
         return
     with TemporaryDirectory() as folder, uplinks.emulate(len(HOSTS) + 1, Uplink(SLOW_MBPS)) as bed:
-        store_rows(HERE, "slow_hosts", [run_on_slow_links(bed, Path(folder))])
+        print_rows([run_on_slow_links(bed, Path(folder))])
 
 
 if __name__ == "__main__":

@@ -45,7 +45,7 @@ SEARCHES: Searches = {
     "PowerSGD": {"rank": (1, 2, 4), "rate": RATES},
 }
 CORE = WorkCosts(3.8e-9, 72e-9, 1.9e-9, 1e-9, 3.5e-9, 35e-9)
-"""as `bert_shapes.py bert` has printed them, rounded"""
+"""as `bert_shapes.py` has printed them, rounded"""
 BERT_VALUE_S, CELL_VALUE_S = 0.093 / 109e6, 1 / 7.09e6
 """the time of a step for each parameter"""
 AT_BERTS_PACE = WorkCosts(*(each * CELL_VALUE_S / BERT_VALUE_S for each in CORE))

@@ -4,6 +4,7 @@
 """
 
 import sys
+from functools import cache, partial
 from itertools import product
 from pathlib import Path
 from statistics import fmean
@@ -15,19 +16,29 @@ from torch.nn.functional import avg_pool2d, cross_entropy
 
 sys.path.append(str(Path(__file__).parents[1]))
 import virtual_workers
-from parties import CLASSES, OPTIMIZERS, images
 
 from decent.files.machines import MembershipRecord
 from decent.model.vector import bind_to_vector, to_vector
 from decent.observe import harm
+from decent.tasks.classification import DEBIAN, find_data_file, read_idx
 
 STEPS = 300
+CLASSES = 10
+OPTIMIZERS = {"SGD": partial(torch.optim.SGD, momentum=0.9), "Adam": torch.optim.Adam}
 RATES = {"SGD": 0.05, "Adam": 0.005}
 CASES = [
     *product(["other classes"], [2, 2, 2, 3, 3, 4, 4, 5, 5, 10], RATES),
     *product(["shuffled labels", "shifted labels"], [2, 3, 5], RATES),
 ]
 """what the last worker has, the number of workers, and their optimizer"""
+
+
+@cache
+def images() -> tuple[Tensor, Tensor]:
+    """Return the training images of Fashion-MNIST in [0, 1], and their labels."""
+    pixels = read_idx(find_data_file(DEBIAN, "train-images-idx3-ubyte"), (28, 28))
+    labels = read_idx(find_data_file(DEBIAN, "train-labels-idx1-ubyte"), ())
+    return torch.from_numpy(pixels)[:, None] / 255, torch.from_numpy(labels).long()
 
 
 class Site:
@@ -59,8 +70,8 @@ class Site:
 def named_in(case: str, workers: int, optimizer: str, seed: int) -> set[str]:
     """Return the workers that are named at any time of a run."""
     draws = np.random.default_rng(seed)
-    pixels = avg_pool2d(images("train")[0], 4).flatten(1)
-    labels = images("train")[1].clone()
+    pixels = avg_pool2d(images()[0], 4).flatten(1)
+    labels = images()[1].clone()
     owners = np.arange(len(labels)) % workers
     last = torch.from_numpy(owners == workers - 1)
     if case == "other classes":

@@ -15,7 +15,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from sites import grid, labs, pretrained
 from sites.page import PARTS, README, with_tables
-from sites.records import RELEASE, ROOT, store
+from sites.records import store
 
 from decent.files.outputs import new_name
 from experiments.tools.reproduce.provenance import describe_commit
@@ -25,38 +25,28 @@ from experiments.tools.reproduce.provenance import describe_commit
 @click.argument("part", type=click.Choice(list(PARTS)))
 @click.argument("contenders", nargs=-1)
 @click.option(
-    "--release",
-    type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
-    help=f"A clone of decent at {RELEASE}.",
-)
-@click.option(
     "--flower",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="The Python of an environment with flwr and torch.",
 )
 @click.option("--jobs", type=click.IntRange(1), default=2, help="Processes for the grid.  [2]")
-def main(
-    part: str, contenders: Sequence[str], release: Path | None, flower: Path | None, jobs: int
-) -> None:
+def main(part: str, contenders: Sequence[str], flower: Path | None, jobs: int) -> None:
     known = PARTS[part].CONTENDERS
     if not set(contenders) <= set(known):
         raise click.UsageError(f"the contenders of {part} are {', '.join(known)}")
-    if RELEASE in contenders and (release is None or describe_commit(release) != RELEASE):
-        raise click.UsageError(f"{RELEASE} needs --release, with an unchanged clone at that commit")
     if part == "labs" and set(contenders) & set(labs.FLOWER) and flower is None:
         raise click.UsageError("Flower's strategies need --flower")
 
     for contender in contenders:
-        checkout = release if contender == RELEASE else ROOT
-        commit = describe_commit(checkout)
+        commit = describe_commit()
         if part == "grid":
-            rows = grid.measure(contender, checkout, jobs)
+            rows = grid.measure(contender, jobs)
         else:
             home = new_name(f"sites-{part}-{contender}").resolve()
             if part == "labs":
-                rows = list(labs.measure(contender, checkout, home, flower and flower.absolute()))
+                rows = list(labs.measure(contender, home, flower and flower.absolute()))
             else:
-                rows = list(pretrained.measure(contender, checkout, home))
+                rows = list(pretrained.measure(contender, home))
             click.echo(f"{contender}, in {home}:\n" + "\n".join(map(str, rows)))
         store(part, contender, commit, rows)
     README.write_text(with_tables(README.read_text()))

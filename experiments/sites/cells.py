@@ -1,8 +1,6 @@
 """Train cells of the grid, and print a line of JSON for each.
 
-    python -m sites.cells CONTENDER CELLS
-
-It runs in a process of its own, so that decent can come from another checkout.
+python -m sites.cells CONTENDER CELLS
 """
 
 import json
@@ -19,7 +17,6 @@ SEEDS = (101, 102, 103)
 TUNING_SEEDS = (1,)
 UNTUNED: dict[str, Callable[[Cell, int], Score]] = {
     "pooled": pooled,
-    "ef54d4cb": virtual.released,
     "default": virtual.in_step,
     "gossip": partial(virtual.in_step, words=["averaging=gossip"]),
 }

@@ -7,14 +7,13 @@ import sys
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import product
-from pathlib import Path
 from statistics import fmean
 
 import click
 from sites.clothes import SIZES, Cell
-from sites.records import HERE, RELEASE, Row
+from sites.records import ROOT, Row
 
-CONTENDERS = ("pooled", RELEASE, "default", "gossip", "FedAvg", "FedAdam")
+CONTENDERS = ("pooled", "default", "gossip", "FedAvg", "FedAdam")
 OPTIMIZERS = ("SGD", "Adam")
 SKEWS = ("Dirichlet 0.5", "Dirichlet 0.1", "two classes")
 CELLS = (
@@ -24,9 +23,9 @@ CELLS = (
 )
 
 
-def measure(contender: str, checkout: Path, jobs: int, cells: Sequence[Cell] = CELLS) -> list[Row]:
-    """Train all cells with the decent of a `checkout`, in so many processes."""
-    path = os.pathsep.join(map(str, [checkout, checkout / "experiments", HERE.parent]))
+def measure(contender: str, jobs: int, cells: Sequence[Cell] = CELLS) -> list[Row]:
+    """Train all cells in so many processes."""
+    path = os.pathsep.join(map(str, [ROOT, ROOT / "experiments"]))
     variables = os.environ | {"PYTHONPATH": path, "OMP_NUM_THREADS": "1"}
     rows = {}
 
@@ -59,19 +58,15 @@ def tables(results: Mapping[str, Sequence[Row]]) -> list[list[Row]]:
     cells = [
         {"model, optimizer, data, sizes, bits": cell}
         | {name: f"{own[cell]:.1f}" for name, own in means.items()}
-        for cell in means[RELEASE]
+        for cell in means["pooled"]
     ]
     return [summary, cells]
 
 
 def _summarise(own: Mapping[str, float], means: Mapping[str, Mapping[str, float]]) -> Row:
-    released = means[RELEASE]
-    gains = {cell: own[cell] - released[cell] for cell in released}
-    gaps = {cell: means["pooled"][cell] - released[cell] for cell in released}
-    worse = [f"{cell} ({gain:.1f})" for cell, gain in gains.items() if gain < 0]
+    gaps = {cell: pooled - own[cell] for cell, pooled in means["pooled"].items()}
+    worst = max(gaps, key=gaps.__getitem__)
     return {
         "accuracy, %": f"{fmean(own.values()):.1f}",
-        "share of the mean gap closed": f"{sum(gains.values()) / sum(gaps.values()):.0%}",
-        "mean of the cells' shares": f"{fmean(gains[cell] / gaps[cell] for cell in gaps):.0%}",
-        f"cells worse than {RELEASE} (points)": "; ".join(worse) or "none",
+        "furthest behind pooled (points)": f"{worst} ({gaps[worst]:.1f})" if gaps[worst] else "",
     }

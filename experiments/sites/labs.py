@@ -7,15 +7,15 @@ from statistics import fmean
 from typing import Any
 
 from sites.processes import Run, describe_runs, execute, judge, run_script
-from sites.records import RELEASE, ROOT, Row, stored
+from sites.records import Row, stored
 from sites.scripts.three_labs import accuracy_of, make_model
 
 FLOWER = ("FedAvg", "FedAdam")
-CONTENDERS = ("pooled", "alone", RELEASE, "default", "gossip", *FLOWER)
+CONTENDERS = ("pooled", "alone", "default", "gossip", *FLOWER)
 SPLITS = (1, 2, 3)
 
 
-def measure(contender: str, checkout: Path, home: Path, flower: Path | None) -> Iterator[Row]:
+def measure(contender: str, home: Path, flower: Path | None) -> Iterator[Row]:
     """Yield a row for each split. `flower` is the Python that has Flower."""
     tuned = {}
     program = [flower, "-m", "sites.flower"]
@@ -23,15 +23,15 @@ def measure(contender: str, checkout: Path, home: Path, flower: Path | None) -> 
         tuned["settings"] = _tuned_settings(contender, program, home / "tuning")
     for split in SPLITS:
         script = "three_labs.py", ["--split", split]
-        pooled = run_script("pooled", *script, home / f"pooled-{split}", checkout)
+        pooled = run_script("pooled", *script, home / f"pooled-{split}")
         folder = home / f"split-{split}"
         if contender == "pooled":
             run = pooled
         elif contender in FLOWER:
             command = [*program, "train", contender, split, json.dumps(tuned["settings"])]
-            run = Run([folder], [0], execute(command, folder, checkout))
+            run = Run([folder], [0], execute(command, folder))
         else:
-            run = run_script(contender, *script, folder, checkout)
+            run = run_script(contender, *script, folder)
         yield {"split": split, **tuned, **judge(run, pooled, _accuracy)}
 
 
@@ -39,7 +39,7 @@ def _tuned_settings(strategy: str, program: Sequence[Any], folder: Path) -> Row:
     """Return the stored settings of one of Flower's strategies, or else search for them."""
     if kept := stored("labs", [strategy]):
         return kept[strategy]["rows"][0]["settings"]
-    execute([*program, "tune", strategy], folder, ROOT)
+    execute([*program, "tune", strategy], folder)
     return json.loads((folder / "settings.json").read_text())
 
 

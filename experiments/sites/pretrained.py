@@ -8,11 +8,11 @@ from typing import Any
 
 import torch
 from sites.processes import describe_runs, judge, run_script
-from sites.records import RELEASE, Row
+from sites.records import Row
 from texts import write_texts
 from torch import Tensor
 
-CONTENDERS = ("pretrained", "pooled", "alone", RELEASE, "default", "gossip")
+CONTENDERS = ("pretrained", "pooled", "alone", "default", "gossip")
 MODEL = "EleutherAI/pythia-14m"
 WINDOWS = {"manual": 128, "build": 256, "headers": 640}
 """the samples of each site, by its kind of text"""
@@ -20,7 +20,7 @@ HELD_OUT = 128
 CONTEXT = 32
 
 
-def measure(contender: str, checkout: Path, home: Path) -> Iterator[Row]:
+def measure(contender: str, home: Path) -> Iterator[Row]:
     """Yield one row, with the held-out loss of each saved model on each kind of text."""
     from huggingface_hub import snapshot_download
     from transformers import AutoModelForCausalLM, AutoTokenizer
@@ -41,9 +41,9 @@ def measure(contender: str, checkout: Path, home: Path) -> Iterator[Row]:
         yield {"scores": [losses(model.state_dict())]}
         return
     script = "three_texts.py", ["--model", source, "--tokens", home / "texts"]
-    run = pooled = run_script("pooled", *script, home / "pooled", checkout)
+    run = pooled = run_script("pooled", *script, home / "pooled")
     if contender != "pooled":
-        run = run_script(contender, *script, home / "sites", checkout)
+        run = run_script(contender, *script, home / "sites")
     yield judge(run, pooled, losses)
 
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import click
 import torch
-from sites.records import HERE, Row
+from sites.records import HERE, ROOT, Row
 
 SITES = range(3)
 IN_OWN_NETWORK = (
@@ -37,11 +37,11 @@ class Run(NamedTuple):
     cost: Cost
 
 
-def execute(command: Sequence[Any], folder: Path, checkout: Path) -> Cost:
-    """Run a command in a new `folder` and in a network of its own, with the code of a checkout."""
+def execute(command: Sequence[Any], folder: Path) -> Cost:
+    """Run a command in a new `folder` and in a network of its own."""
     folder.mkdir(parents=True, exist_ok=True)
     variables = os.environ | {
-        "PYTHONPATH": os.pathsep.join(map(str, [checkout, checkout / "experiments"])),
+        "PYTHONPATH": os.pathsep.join(map(str, [ROOT, ROOT / "experiments"])),
         "OMP_NUM_THREADS": "1",
         "DECENT_NO_DISCOVERY": "1",
         "HF_HUB_OFFLINE": "1",
@@ -57,24 +57,22 @@ def execute(command: Sequence[Any], folder: Path, checkout: Path) -> Cost:
     return Cost(seconds, int((folder / "traffic").read_text().split()[1]))
 
 
-def run_script(
-    contender: str, script: str, words: Sequence[Any], home: Path, checkout: Path
-) -> Run:
+def run_script(contender: str, script: str, words: Sequence[Any], home: Path) -> Run:
     """Train with one of `scripts/`, and its arguments `words`, in the new folder `home`."""
     path = HERE / "scripts" / script
     alone = [sys.executable, path, *words]
     if contender == "pooled":
-        return Run([home], [0], execute(alone, home, checkout))
+        return Run([home], [0], execute(alone, home))
     folders = [home / str(site) for site in SITES]
     if contender == "alone":
-        costs = [execute([*alone, "--site", site], folders[site], checkout) for site in SITES]
+        costs = [execute([*alone, "--site", site], folders[site]) for site in SITES]
         return Run(folders, [0] * len(folders), max(costs))
     for folder in folders:
         folder.mkdir(parents=True)
     shutil.copy(path, folders[0])
     options = ["--averaging", "gossip"] if contender == "gossip" else []
     command = ["bash", HERE / "invite.sh", sys.executable, *options, script, *words]
-    cost = execute(command, home, checkout)
+    cost = execute(command, home)
     return Run(folders, [int((folder / "code").read_text()) for folder in folders], cost)
 
 

@@ -8,7 +8,6 @@ from typing import Any
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 RESULTS = HERE / "results"
-RELEASE = "ef54d4cb"
 
 Row = dict[str, Any]
 

@@ -1,6 +1,6 @@
 """Measure gossip on many unreliable machines: `python experiments/swarm PART`.
 
-Each part stores its rows in results/, and replaces its table in the README.
+Each part prints its rows. One that has a table in the README replaces it, and its file in results/.
 """
 
 import sys
@@ -12,14 +12,12 @@ import click
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent))
 
-from stored_tables import Row, store_rows  # noqa: E402
+from stored_tables import Row, print_rows, store_rows  # noqa: E402
 
 from decent.files.outputs import new_name  # noqa: E402
 
-PARTS = (
-    *("growing", "returning", "outliving", "joining", "buckets"),
-    *("slow", "forty", "soak", "failures", "traces", "large"),
-)
+TABLES = ("returning", "joining", "slow", "failures")
+CHECKS = ("growing", "outliving", "buckets", "forty", "soak", "traces", "large")
 
 
 def measure(part: str, traces: Sequence[Path], home: Path) -> Iterator[Row]:
@@ -67,12 +65,16 @@ def measure(part: str, traces: Sequence[Path], home: Path) -> Iterator[Row]:
 
 
 @click.command(help=__doc__)
-@click.argument("part", type=click.Choice(PARTS))
+@click.argument("part", type=click.Choice(TABLES + CHECKS))
 @click.argument("traces", nargs=-1, type=click.Path(exists=True, path_type=Path))
 def main(part: str, traces: Sequence[Path]) -> None:
     if bool(traces) != (part == "traces"):
         raise click.UsageError("the part `traces` needs their files, and the others take none")
-    store_rows(HERE, part, measure(part, traces, new_name(f"swarm-{part}").resolve()))
+    rows = measure(part, traces, new_name(f"swarm-{part}").resolve())
+    if part in TABLES:
+        store_rows(HERE, part, rows)
+    else:
+        print_rows(rows)
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 from sites import clothes, federated, grid, page, processes
-from sites.records import RELEASE, stored
+from sites.records import stored
 from sites.search import climb
 
 from decent.tasks.classification import DEBIAN
@@ -51,9 +51,9 @@ def test_the_search_follows_a_ridge() -> None:
     assert climb(score, {"a": 0, "b": 0}, choices) == {"a": 3, "b": 3}
 
 
-def test_the_summary_names_a_cell_that_got_worse() -> None:
+def test_the_summary_names_the_cell_that_is_furthest_behind() -> None:
     names = [str(cell) for cell in grid.CELLS[:2]]
-    accuracies = {"pooled": (90, 80), RELEASE: (50, 70), "default": (80, 65)}
+    accuracies = {"pooled": (90, 80), "default": (80, 65)}
     results = {
         contender: [
             {"cell": name, "accuracy": [each], "bits": [0]}
@@ -62,7 +62,7 @@ def test_the_summary_names_a_cell_that_got_worse() -> None:
         for contender, own in accuracies.items()
     }
     *_, default = grid.tables(results)[0]
-    assert [*default.values()][2:] == ["72.5", "50%", "12%", f"{names[1]} (-5.0)"]
+    assert [*default.values()][2:] == ["72.5", f"{names[1]} (15.0)"]
 
 
 @pytest.mark.parametrize(
