@@ -568,6 +568,11 @@ class Config(Strict, frozen=True):
         """Whether workers are independent: no exchange, no merge."""
         return _merge.are_workers_independent(self.make_merge(), self.make_schedule())
 
+    def with_runtime(self, **changes: Any) -> Config:
+        """Return a copy with these keys of `runtime` changed."""
+        runtime = msgspec.structs.replace(self.runtime, **changes)
+        return msgspec.structs.replace(self, runtime=runtime)
+
     def with_private_data(self) -> Config:
         """Return a copy in which each worker has data of its own."""
         return msgspec.structs.replace(

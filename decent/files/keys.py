@@ -6,10 +6,9 @@ Error messages never show the content of such a file.
 """
 
 import os
-import string
 import tomllib
+from base64 import z85decode
 from dataclasses import dataclass, field
-from operator import mul
 from pathlib import Path
 
 from decent import compat
@@ -18,7 +17,6 @@ from decent.files import text_files
 from decent.system.files import others_can_read
 
 LENGTH = 40
-Z85 = string.digits + string.ascii_letters + ".-:+=^!/*?&<>()[]{}@%$#"
 SECRET = "# A secret key of decent, and its public key. Keep this file private.\n"
 PUBLIC = "# A public key of decent. Copy this line to its [[worker]] in a topology file.\n"
 A_KEY_FILE = "a file NAME.key that `decent keygen` has written"
@@ -34,12 +32,11 @@ class Keys:
 
 def is_key(text: str) -> bool:
     """Return whether `text` is a key: 40 characters of Z85, with every group of five below 2³²."""
-    if len(text) != LENGTH or not set(text) <= set(Z85):
+    try:
+        z85decode(text)
+    except ValueError:
         return False
-    digits = [Z85.index(each) for each in text]
-    powers = [85**4, 85**3, 85**2, 85, 1]
-    groups = [digits[at : at + 5] for at in range(0, LENGTH, 5)]
-    return all(sum(map(mul, group, powers)) < 2**32 for group in groups)
+    return len(text) == LENGTH
 
 
 def write_keys(keys: Keys, name: str) -> tuple[Path, Path]:

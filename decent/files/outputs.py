@@ -40,12 +40,11 @@ def check_folder(path: Path, *, replace: bool = False) -> None:
 
     The folder need not exist. With `replace`, it may have files in it.
     """
+    remedy = "choose a new or an empty folder for -o"
     with explaining_write_errors(path):
         if _exists(path) and not path.is_dir():
-            message = f"-o {path} is a file, and the output is a folder"
-            raise ConfigError(message, remedy="choose a new or an empty folder for -o")
+            raise ConfigError(f"-o {path} is a file, and the output is a folder", remedy=remedy)
         if path.is_dir() and not replace and any(path.iterdir()):
-            remedy = "choose a new or an empty folder for -o"
             raise ConfigError(f"-o {path}: the folder is not empty", remedy=remedy)
         _try_creating_file(path, "")
 

@@ -288,30 +288,22 @@ class SettingsMatchCheck:
             self._warn_of_edits(theirs, whose)
             return
         if theirs.decent != self._terms.decent:
-            warnings.warn(
+            _warn(
                 f"this machine has version {self._terms.decent} of decent, and {whose} has "
-                f"version {_printable(theirs.decent)}",
-                InputWarning,
-                stacklevel=2,
+                f"version {_printable(theirs.decent)}"
             )
         if theirs.arguments != self._terms.arguments:
             ours = shlex.join(self._terms.arguments) or "no arguments"
             others = _printable(shlex.join(theirs.arguments)) or "no arguments"
-            warnings.warn(
-                f"the script has other arguments here ({ours}) than on {whose} ({others})",
-                InputWarning,
-                stacklevel=2,
-            )
+            _warn(f"the script has other arguments here ({ours}) than on {whose} ({others})")
 
     def _warn_of_edits(self, theirs: LaunchSettings, whose: str) -> None:
         try:
             self._terms.check(theirs, whose)
         except ConfigError:
-            warnings.warn(
+            _warn(
                 f"{whose} runs another version of the code. A machine that has joined gets the "
-                "latest one when its command is repeated",
-                InputWarning,
-                stacklevel=2,
+                "latest one when its command is repeated"
             )
 
     def _reference_worker(self) -> int | None:
@@ -329,3 +321,7 @@ class SettingsMatchCheck:
     def _has_begun_training(self, worker: int) -> bool:
         path = self._files.worker(worker).ready
         return path.exists() and bool(read_json(path)["began"])
+
+
+def _warn(message: str) -> None:
+    warnings.warn(message, InputWarning, stacklevel=3)

@@ -10,8 +10,6 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import msgspec
-
 from decent.config import Config, RuntimeTable
 from decent.errors import ConfigError
 from decent.files.copies import live_folder
@@ -187,13 +185,7 @@ class _RendezvousConnection:
         return self._agreement
 
     def reachable(self, config: Config) -> Config:
-        return with_announced(config, self._rendezvous.announced)
-
-
-def with_announced(config: Config, announced: str) -> Config:
-    """Return `config` with this public address of the workers."""
-    runtime = msgspec.structs.replace(config.runtime, announce=announced)
-    return msgspec.structs.replace(config, runtime=runtime)
+        return config.with_runtime(announce=self._rendezvous.announced)
 
 
 def with_reachable_host(config: Config, interface: str | None, other: str) -> Config:
@@ -205,5 +197,4 @@ def with_reachable_host(config: Config, interface: str | None, other: str) -> Co
     if host in (RuntimeTable().host, *WILDCARDS):
         host = own_address_towards(other)
         host = f"[{host}]" if ":" in host else host
-    runtime = msgspec.structs.replace(config.runtime, host=host)
-    return msgspec.structs.replace(config, runtime=runtime)
+    return config.with_runtime(host=host)

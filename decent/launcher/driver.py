@@ -288,7 +288,7 @@ def _with_timed_checkpoints(config: Config) -> Config:
     """Return `config` with the default of `runtime.checkpoint_s` between machines."""
     if config.runtime.checkpoint_s is not None or config.method.name != "network":
         return config  # round-based methods have no checkpoints
-    return replace(config, runtime=replace(config.runtime, checkpoint_s=CHECKPOINT_S))
+    return config.with_runtime(checkpoint_s=CHECKPOINT_S)
 
 
 def _group_size(config: Config) -> int:

@@ -136,7 +136,7 @@ class RunFolderMirror:
     def close(self, leaving: Leaving = "") -> None:
         """Stop syncing and disconnect from the rendezvous servers.
 
-        If `leaving` is set (see `Request`), send our final status first.
+        If `leaving` is set (see `RendezvousRequest`), send our final status first.
         """
         self.stop()
         self.servers.close(leaving)

@@ -49,11 +49,6 @@ def read_common_header(text: str) -> CommonHeader | None:
     return None
 
 
-def versions_in_message(heading: CommonHeader) -> dict[int, VersionHeader]:
-    """Return the version information in the files of a message, by worker."""
-    return read_terms(heading.files, VersionHeader)
-
-
 def read_terms[Terms](files: Files | None, kind: type[Terms]) -> dict[int, Terms]:
     """Decode each worker's terms in a message's `files` as `kind`, and skip invalid ones."""
     found = {}

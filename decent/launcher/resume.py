@@ -157,13 +157,6 @@ class RunRecord(Strict, frozen=True):
         """
         return zlib.crc32(self.id.encode()) if config.seed == DRAWN_SEED else config.seed
 
-    def with_chunk_size(self, config: Config) -> Config:
-        """Return `config` with the chunk size of the run's checkpoints."""
-        if self.chunk_kib is None:
-            return config
-        runtime = msgspec.structs.replace(config.runtime, chunk_kib=self.chunk_kib)
-        return msgspec.structs.replace(config, runtime=runtime)
-
     def checkpoints(self, out: Path, worker: int) -> Checkpoints:
         return Checkpoints(out, worker, self.group_size)
 

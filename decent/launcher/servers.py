@@ -30,8 +30,9 @@ from decent.launcher import short_status
 from decent.launcher.other_versions import (
     TERMS,
     CommonHeader,
+    VersionHeader,
     read_common_header,
-    versions_in_message,
+    read_terms,
 )
 from decent.system import terminal
 from decent.transport.keyring import Handover, Keyring
@@ -355,9 +356,7 @@ class RendezvousConnections:
     def claim_workers(self, workers: Sequence[int]) -> bool:
         """Reserve worker numbers at all servers; return False if one of them is taken."""
         self.workers = tuple(workers)
-        links = sorted(
-            self.active_links, key=lambda link: link.server
-        )  # the same order at all machines
+        links = sorted(self.active_links, key=lambda link: link.server)  # alike at all machines
         for position, link in enumerate(links):
             response = self.exchange(link)
             if response is not None and response.occupied_by:
@@ -460,7 +459,7 @@ class RendezvousConnections:
     def _version_only_message(self, heading: CommonHeader, is_new: bool) -> MachineMessage:
         """Convert a message of another protocol version into one that has only the sender's version
         information, and marks the sender as failed."""
-        terms = versions_in_message(heading)
+        terms = read_terms(heading.files, VersionHeader)
         sender = MembershipRecord(name=heading.sender.name, id=heading.sender.id, state="failed")
         if is_new:
             for each in terms.values():

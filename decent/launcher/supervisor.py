@@ -120,7 +120,8 @@ def launch(
             find_key_file(config, topology, worker)  # raises ConfigError if it is missing
     out.mkdir(parents=True, exist_ok=True)
     run = resume or RunRecord.new(config, out)
-    config = run.with_chunk_size(config)
+    if run.chunk_kib is not None:  # that of its checkpoints
+        config = config.with_runtime(chunk_kib=run.chunk_kib)
     interrupted = False
     origin_s = time.perf_counter()
     with folder_lock(out), live_folder(out), stop_signals_as_interrupts() as signals:
@@ -266,9 +267,7 @@ class Supervisor:
         self.faults: list[FaultRecord] = []
         self.restarts: list[FaultRecord] = []
         patience_s = config.runtime.start_s + startup_time_s(len(self.processes))
-        runtime = msgspec.structs.replace(config.runtime, start_s=patience_s)
-        assigned = msgspec.structs.replace(self.config, runtime=runtime)
-        self._assigned = secret_arguments.reveal(assigned)
+        self._assigned = secret_arguments.reveal(self.config.with_runtime(start_s=patience_s))
         self._unseen = UnseenPrograms(self.processes if config.script.is_set else [])
         self._gate = StartGate(self.processes, self._files, run, self._here)
         self._merged = set[int]()  # workers in the merged model, as a worker that is done reports

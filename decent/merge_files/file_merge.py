@@ -31,7 +31,7 @@ from torch import Tensor
 from decent import compat
 from decent.errors import ConfigError, ModelError
 from decent.files import digests
-from decent.files.writing import replacing_atomically
+from decent.files.writing import replacing_durably
 from decent.merge import Mean, Merge, average, check_weights
 from decent.merge.joint import Joint, Relations
 from decent.merge_files.adapter_config import (
@@ -161,7 +161,7 @@ def merge_models(
             "decent.weights": json.dumps(all_weights),
             "decent.method": repr(operator) if isinstance(operator, Joint) else "mean",
         }
-        with replacing_atomically(out, durable=True) as temporary, temporary.open("wb") as target:
+        with replacing_durably(out) as target:
             _write_safetensors(target, merger, merged, metadata)
         if layers is not None and layers.config is not None:
             write_config(layers.config, out)
@@ -202,12 +202,6 @@ def _itemsize(dtype: str) -> int:
     """Return the bytes of a value of this dtype, such as 2 for "BF16"."""
     bits = re.search(r"\d+", dtype)
     return int(bits[0]) // 8 if bits else 1
-
-
-def column_blocks(rows: NDArray[np.floating]) -> Iterator[NDArray[np.float64]]:
-    """Yield `rows` [n, m] in blocks of some columns, in double precision."""
-    for start in range(0, rows.shape[1], PART):
-        yield rows[:, start : start + PART].astype(np.float64)
 
 
 class _TensorMerger:
@@ -281,8 +275,9 @@ class _TensorMerger:
         return 0.0 if self._base is None else flatten_tensors(self._read(self._base, name))
 
     def _apply_operator(self, joint: Joint, name: str) -> Vector:
-        blocks = column_blocks(self._prepared_rows(joint, name))
-        combined = [joint.combine(block, self._shares, self._relations) for block in blocks]
+        rows = self._prepared_rows(joint, name)
+        chunks = (rows[:, k : k + PART].astype(np.float64) for k in range(0, rows.shape[1], PART))
+        combined = [joint.combine(chunk, self._shares, self._relations) for chunk in chunks]
         return np.concatenate([np.empty(0), *combined]) + self._base_values(name)
 
     def parts(self, name: str) -> Iterator[Tensor]:

@@ -11,7 +11,6 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
 
-import msgspec
 import torch
 
 from decent import __version__
@@ -249,8 +248,7 @@ def _check_address(
     except OSError as error:
         found = f"this machine has no address for others: {error.strerror}"
         return MachineFinding("address", found, "give --interface", distributed)
-    runtime = msgspec.structs.replace(config.runtime, host=address)
-    config = msgspec.structs.replace(config, runtime=runtime)
+    config = config.with_runtime(host=address)
     try:
         for each in {configured.listening_address(config, topology, me) for me in workers}:
             ZeroMQ("machine check", each, 1).close(0)

@@ -3,7 +3,7 @@
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TextIO
+from typing import Any
 
 from decent.errors import InputWarning
 
@@ -14,17 +14,10 @@ def collecting_warnings() -> Iterator[list[str]]:
     texts: list[str] = []
     show = warnings.showwarning
 
-    def collect(
-        message: Warning | str,
-        category: type[Warning],
-        filename: str,
-        lineno: int,
-        file: TextIO | None = None,
-        line: str | None = None,
-    ) -> None:
+    def collect(message: Warning | str, category: type[Warning], *more: Any, **named: Any) -> None:
         if issubclass(category, InputWarning) and str(message) not in texts:
             texts.append(str(message))
-        show(message, category, filename, lineno, file, line)
+        show(message, category, *more, **named)
 
     warnings.showwarning = collect
     try:

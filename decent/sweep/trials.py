@@ -98,8 +98,7 @@ def plan_trial(
         raise ConfigError(f"{label}: a sweep needs simulation.replicas = 1", remedy="set that")
     if config.method.name == "network":  # only it writes these files
         off = {name: False for name in ("trace", "ledger") if f"runtime.{name}" not in keys}
-        runtime = msgspec.structs.replace(config.runtime, **off)
-        config = msgspec.structs.replace(config, runtime=runtime)
+        config = config.with_runtime(**off)
     tables = msgspec.to_builtins(config)
     named = [tables, *map(config.script.arguments_of, range(plan.topology.n if arguments else 0))]
     modules = find_modules(config).values() if config.script.is_set else ()

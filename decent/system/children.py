@@ -5,33 +5,11 @@ import signal
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from multiprocessing.connection import Connection
 from typing import Any
 
 from decent.system import FAST_PATHS
 from decent.system.fork_server import ForkedChild, worker_variables
 from decent.system.spawn import SpawnedProcess
-
-
-class SpawnedChild:
-    """A child process in a new Python interpreter, with the same interface as `ForkedChild`."""
-
-    def __init__(self, main: Callable[..., None], *arguments: Any, **variables: str) -> None:
-        spawned = SpawnedProcess(main, arguments, worker_variables() | variables, own_group=True)
-        self._process = spawned.process
-        self.pid = spawned.process.pid
-        self.pipe: Connection = spawned.channel
-        self.sentinel = spawned.control
-        self.interrupt = spawned.interrupt
-
-    @property
-    def exitcode(self) -> int | None:
-        """The exit code; None while the process lives."""
-        return self._process.poll()
-
-    def join(self) -> None:
-        """Wait until the process has ended."""
-        self._process.wait()
 
 
 class Child:
@@ -43,8 +21,12 @@ class Child:
     """
 
     def __init__(self, main: Callable[..., None], *arguments: Any, **variables: str) -> None:
-        kind = ForkedChild if FAST_PATHS and not variables else SpawnedChild
-        self._process = kind(main, *arguments, **variables)
+        self._process: ForkedChild | SpawnedProcess
+        if FAST_PATHS and not variables:
+            self._process = ForkedChild(main, *arguments)
+        else:
+            variables = worker_variables() | variables
+            self._process = SpawnedProcess(main, arguments, variables, own_group=True)
         self.pid = self._process.pid
         self.pipe = self._process.pipe
         self.sentinel = self._process.sentinel

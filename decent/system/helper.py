@@ -51,8 +51,8 @@ def start(main: str, shared: int, lock: FamilyLock | None) -> tuple[Process, Con
     if not FAST_PATHS:
         arguments = main, memory.shared_memory_path(shared), lock and lock.helper_path
         spawned = SpawnedProcess(_open_and_run, arguments, ONE_THREAD, own_group=False)
-        spawned.control.close()
-        return spawned.process, spawned.channel
+        spawned.sentinel.close()
+        return spawned.process, spawned.pipe
     process, ours = _forks.pop(os.getpid(), None) or _new_interpreter(main)
     socket.send_fds(ours, [b" "], [shared] if lock is None else [shared, lock.own.descriptor])
     return process, SocketConnection(ours)

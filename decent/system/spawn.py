@@ -22,12 +22,12 @@ from typing import Any, NoReturn
 from decent.errors import RuntimeFault
 from decent.system import signals
 from decent.system.channel import SocketConnection, wait
+from decent.system.sockets import LOOPBACK
 
 PROGRAM = (
     "import json, sys; given = json.loads(sys.stdin.buffer.readline()); "
     "sys.path[:] = given['path']; from decent.system.spawn import run_child; run_child(given)"
 )
-LOOPBACK = "127.0.0.1"
 SECRET_BYTES = 16
 START_S = 120.0
 """the timeout for the child to connect"""
@@ -40,7 +40,7 @@ FAILED, INTERRUPTED = 1, 130
 
 
 class SpawnedProcess:
-    """A new Python process that calls `main(*arguments, channel)`.
+    """A new Python process that calls `main(*arguments, pipe)`. See `children.Child`.
 
     `variables` are added to its environment. Ctrl-C in the terminal does not reach it. Raises
     RuntimeFault if it does not start.
@@ -66,10 +66,17 @@ class SpawnedProcess:
             assert self.process.stdin is not None
             with suppress(OSError), self.process.stdin as stdin:  # `_accept` notices its end
                 stdin.write(json.dumps(given).encode() + b"\n")
-            self.channel = SocketConnection(self._accept(listener, child, parent))
-            self.control = self._accept(listener, child, parent)
+            self.pipe = SocketConnection(self._accept(listener, child, parent))
+            self.sentinel = self._accept(listener, child, parent)
         with suppress(OSError):  # the caller notices its end
-            self.channel.send((main, arguments))
+            self.pipe.send((main, arguments))
+        self.pid = self.process.pid
+        self.join = self.process.wait
+
+    @property
+    def exitcode(self) -> int | None:
+        """The exit code; None while the process lives."""
+        return self.process.poll()
 
     def _accept(self, listener: socket.socket, expected: bytes, own: bytes) -> socket.socket:
         """Accept connections until one authenticates with the `expected` secret, and return it."""
@@ -90,7 +97,7 @@ class SpawnedProcess:
     def interrupt(self) -> None:
         """Let the process act as if Ctrl-C was pressed."""
         with suppress(OSError):
-            self.control.send(b"!")
+            self.sentinel.send(b"!")
 
 
 def _start_python(environment: dict[str, str], own_group: bool) -> subprocess.Popen[bytes]:

@@ -8,7 +8,7 @@ its sender down, as on a direct connection.
 import asyncio
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from decent.system import FAST_PATHS
@@ -60,30 +60,21 @@ async def _copy_in_kernel(source: socket.socket, target: socket.socket) -> None:
     try:
         with suppress(OSError):  # beyond the user's limit pipes stay as small as they are
             fcntl.fcntl(entry_end, F_SETPIPE_SZ, PIPE_BYTES)
-        while held := await _receive(source, entry_end):
+        while held := await _splice(source.fileno(), entry_end, lambda: readable(source)):
             while held:
-                held -= await _send(exit_end, target)
+                held -= await _splice(exit_end, target.fileno(), lambda: writable(target))
     finally:
         os.close(exit_end)
         os.close(entry_end)
 
 
-async def _receive(source: socket.socket, pipe: int) -> int:
-    """Move what has arrived into the empty `pipe`; return the number of bytes, 0 at the end."""
+async def _splice(source: int, target: int, wait: Callable[[], Awaitable[None]]) -> int:
+    """Move bytes between two descriptors once that is possible; return how many, 0 at the end."""
     while True:
         try:
-            return os.splice(source.fileno(), pipe, PIPE_BYTES, flags=FLAGS)
+            return os.splice(source, target, PIPE_BYTES, flags=FLAGS)
         except BlockingIOError:
-            await readable(source)
-
-
-async def _send(pipe: int, target: socket.socket) -> int:
-    """Move bytes from the `pipe` to `target`; return how many."""
-    while True:
-        try:
-            return os.splice(pipe, target.fileno(), PIPE_BYTES, flags=FLAGS)
-        except BlockingIOError:
-            await writable(target)
+            await wait()
 
 
 async def readable(connection: socket.socket) -> None:

@@ -37,7 +37,7 @@ import json
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 from xml.etree import ElementTree
 
 import msgspec
@@ -117,14 +117,15 @@ def save(topology: Topology, path: str | Path) -> None:
     path = Path(path)
     check_suffix(path)
     with TopologyError.about(path, remedy="check the path"):
-        write_atomic(path, FORMS[path.suffix.lower()].write(topology))
+        write_atomic(path, WRITERS[path.suffix.lower()](topology))
 
 
 def check_suffix(path: Path) -> None:
     """Raise TopologyError unless the path has the suffix of a format that `save` writes."""
-    if path.suffix.lower() not in FORMS:
+    if path.suffix.lower() not in WRITERS:
         raise TopologyError(
-            f"cannot write a topology to {path}: its name has to end in one of {', '.join(FORMS)}",
+            f"cannot write a topology to {path}: its name has to end in one of "
+            f"{', '.join(WRITERS)}",
             remedy="choose another name",
         )
 
@@ -444,18 +445,10 @@ def _check_nodes_listed(graph: networkx.Graph, count: int) -> None:
         )
 
 
-class _FileFormat(NamedTuple):
-    """A format of files: its name, and the functions that read and write it."""
-
-    name: str
-    read: Callable[..., Topology]
-    write: Callable[[Topology], bytes]
-
-
-FORMS = {
-    ".toml": _FileFormat("TOML", from_toml, to_toml),
-    ".graphml": _FileFormat("GraphML", from_graphml, to_graphml),
-    ".json": _FileFormat("node-link JSON", from_json, to_json),
+WRITERS = {".toml": to_toml, ".graphml": to_graphml, ".json": to_json}
+READERS: dict[str, tuple[str, Callable[..., Topology]]] = {
+    ".toml": ("TOML", from_toml),
+    ".graphml": ("GraphML", from_graphml),
+    ".json": ("node-link JSON", from_json),
+    ".gml": ("GML", _from_gml),
 }
-READERS = {suffix: (each.name, each.read) for suffix, each in FORMS.items()}
-READERS[".gml"] = "GML", _from_gml

@@ -35,8 +35,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from decent.errors import MissingExtra, RuntimeFault, TopologyError
-from decent.extras import install_hint
+from decent.errors import RuntimeFault, TopologyError
+from decent.extras import import_extra
 from decent.topology.edges import Edge, Pairs, as_pairs, connected
 from decent.topology.graph import Topology
 
@@ -178,7 +178,8 @@ def _candidate_rates(topology: Topology, total: float, prune: bool) -> Iterator[
 
 def _solve_rates(n: int, pairs: Pairs, total: float) -> Vector:
     """Return the optimal rates on these edges, [edges], scaled so that their sum is `total`."""
-    cp = _import_cvxpy()
+    import_extra("clarabel", "optimising rates", extra="rates")
+    cp = import_extra("cvxpy", "optimising rates", extra="rates")
     rates, problem = _build_programme(cp, _incidence_matrix(n, pairs))
     with warnings.catch_warnings(), suppress(cp.SolverError):
         warnings.simplefilter("ignore")  # about accuracy, which the status tells too
@@ -227,16 +228,3 @@ def _build_programme(cp: Any, incidence: Matrix) -> tuple[Any, Any]:
             cp.sum(energy, axis=1) <= t1,
         ],
     )
-
-
-def _import_cvxpy() -> Any:
-    """Import cvxpy; raises MissingExtra if it or its solver is not installed."""
-    try:
-        import clarabel  # noqa: F401
-        import cvxpy
-    except ImportError:
-        raise MissingExtra(
-            "optimising rates needs cvxpy and clarabel, which are not installed",
-            remedy=install_hint("rates"),
-        ) from None
-    return cvxpy

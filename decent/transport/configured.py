@@ -129,30 +129,21 @@ def listening_address(config: Config, topology: Topology, worker: int, announced
                 'runtime.transport = "ipc" does not work on Windows', remedy='use "tcp"'
             )
         return "ipc://*"
-    port = str(runtime.port + worker) if runtime.port else announced_port(announced)
+    port = runtime.port + worker if runtime.port else split_announced(announced)[1]
     return f"tcp://{runtime.host}:{port or '*'}"
 
 
 def announced_address(config: Config, worker: int, here: Sequence[int]) -> str:
     """Return a worker's public HOST or HOST:PORT, or "" if none is configured. `here` lists the
     workers of this machine, which get consecutive ports."""
-    announced = config.runtime.announce
-    port = announced_port(announced)
-    if not port:
-        return announced
-    return f"{announced.removesuffix(port)}{int(port) + list(here).index(worker)}"
-
-
-def announced_port(announced: str) -> str:
-    """Return the port in HOST:PORT; empty if there is only a host."""
-    port = announced.rpartition(":")[2]
-    return port if port != announced and port.isdecimal() else ""
+    host, port = split_announced(config.runtime.announce)
+    return host if port is None else f"{host}:{port + here.index(worker)}"
 
 
 def split_announced(announced: str) -> tuple[str, int | None]:
     """Return the host of HOST or HOST:PORT, and its port if it has one."""
-    port = announced_port(announced)
-    return (announced.removesuffix(f":{port}"), int(port)) if port else (announced, None)
+    host, colon, port = announced.rpartition(":")
+    return (host, int(port)) if colon and port.isdecimal() else (announced, None)
 
 
 @cache

@@ -22,7 +22,7 @@ RENEW_S = 60.0
 class PortMapping:
     """A port forwarding from the router's public address `outer` to `port`, renewed until `close`.
 
-    Raises NoAnswer and Declined.
+    Raises NoAnswer and ForwardingDeclined.
     """
 
     def __init__(self, router: HomeRouter, port: int, outer_port: int) -> None:
@@ -50,8 +50,8 @@ class PortMapping:
 def map_port(gateway: str, own: str, port: int) -> PortMapping:
     """Ask the router at `gateway` to forward a public port to this machine's `own`:`port`.
 
-    The public port has the same number, if possible. Raises Declined if the router refuses, and
-    NoAnswer if it speaks neither protocol.
+    The public port has the same number, if possible. Raises ForwardingDeclined if the router
+    refuses, and NoAnswer if it speaks neither protocol.
     """
     problem: NoAnswer | ForwardingDeclined = NoAnswer()
     for router in (NatPmpRouter(gateway), UpnpRouter(gateway, own)):

@@ -191,9 +191,7 @@ class Relay:
         self._behind = behind
         self._waiting: dict[str, list[socket.socket]] = defaultdict(list)  # by name, newest last
         self._arrived = asyncio.Condition()
-        self._strangers = ConnectionLimiter(
-            STRANGERS, ALL_STRANGERS
-        )  # have not shown what they want
+        self._strangers = ConnectionLimiter(STRANGERS, ALL_STRANGERS)  # without a request yet
         self._clients = ConnectionLimiter(CLIENTS, ALL_CLIENTS)  # of the rendezvous server
         allow_many_open_files()
         self._thread = LoopThread("relay")

@@ -30,7 +30,7 @@ from typing import Literal
 import msgspec
 import zmq
 
-from decent.system.sockets import LocalAddress, unused_local_address
+from decent.system.sockets import LocalAddress, limit_segments, unused_local_address
 from decent.transport import tcp
 from decent.transport.relay import Relay
 from decent.transport.versions import OWN, RecentVersions, Version
@@ -375,7 +375,7 @@ def _listen(host: str, port: int) -> socket.socket:
 
 def _with_limited_packet_size(server: socket.socket) -> socket.socket:
     if not is_loopback(server.getsockname()[0]):
-        tcp.limit_packets(server)
+        limit_segments(server, tcp.SEGMENT_BYTES)
     return server
 
 

@@ -38,7 +38,7 @@ class ForwardingDeclined(DecentError):
 
 
 class HomeRouter(Protocol):
-    """A router that forwards a `port` of this machine. Its methods raise NoAnswer and Declined."""
+    """A router that forwards a `port`. Its methods raise NoAnswer and ForwardingDeclined."""
 
     protocol: str
     lease_s: int
@@ -207,7 +207,7 @@ async def _call(service: Any, action: str, outer_port: int, **arguments: Any) ->
 
 @contextmanager
 def _upnp_errors() -> Iterator[None]:
-    """Turn the errors of the library into NoAnswer and Declined."""
+    """Turn the errors of the library into NoAnswer and ForwardingDeclined."""
     from async_upnp_client.exceptions import UpnpActionError, UpnpError
 
     try:

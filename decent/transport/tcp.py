@@ -36,11 +36,6 @@ def keep_alive(connection: socket.socket) -> None:
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
-def limit_packets(listener: socket.socket) -> None:
-    """Limit the size of packets on all later connections to `listener`."""
-    sockets.limit_segments(listener, SEGMENT_BYTES)
-
-
 def bind(address: str) -> int | None:
     """Open a listening TCP socket with a limited segment size, and return its descriptor.
 
@@ -58,7 +53,7 @@ def bind(address: str) -> int | None:
     bound = socket.socket(socket.AF_INET if ip.version == 4 else socket.AF_INET6)
     try:
         bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        limit_packets(bound)
+        sockets.limit_segments(bound, SEGMENT_BYTES)
         bound.bind((str(ip), 0 if port == "*" else int(port)))
         bound.listen(100)
     except BaseException:

@@ -3,14 +3,14 @@
 from typing import Any
 
 from hypothesis import strategies as st
+from zmq.utils.z85 import Z85CHARS
 
-from decent.files.keys import Z85
 from decent.testing import graphs
 from decent.topology import Link, Topology
 
 TEXT = st.text(st.characters(codec="utf-8"), max_size=8)
 XML_TEXT = st.text(st.sampled_from("abcéλ<&\"' -:/"), max_size=8).map(str.strip)
-KEYS = st.text(Z85[:82], min_size=40, max_size=40)
+KEYS = st.text(Z85CHARS[:82].decode(), min_size=40, max_size=40)
 
 
 @st.composite

@@ -75,16 +75,17 @@ def test_what_is_too_large_takes_no_memory(act: Callable[[], object], words: str
 def test_listed_edges_have_the_same_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     ring = family("ring", 10)
     monkeypatch.setattr(edges, "MAX_EDGES", 9)
-    for form in files.FORMS.values():
+    for suffix, write in files.WRITERS.items():
+        _, read = files.READERS[suffix]
         with pytest.raises(TopologyError, match="10 edges, and the limit is 9"):
-            form.read(form.write(ring))
+            read(write(ring))
 
 
-@pytest.mark.parametrize("suffix", [*files.FORMS, *files.table_files.SUFFIXES])
+@pytest.mark.parametrize("suffix", [*files.WRITERS, *files.table_files.SUFFIXES])
 def test_a_huge_file_is_not_read(suffix: str, tmp_path: Path) -> None:
     path = tmp_path / f"data{suffix}"
     path.touch()
-    os.truncate(path, 1 + (files.MAX_BYTES if suffix in files.FORMS else files.MAX_TABLE_BYTES))
+    os.truncate(path, 1 + (files.MAX_BYTES if suffix in files.WRITERS else files.MAX_TABLE_BYTES))
     with pytest.raises(TopologyError, match=rf"data\{suffix}: the file is larger than \d+ MiB"):
         load(path)
     path.unlink()
@@ -142,7 +143,7 @@ def write(topology: Topology, path: Path) -> None:
 
 
 @pytest.mark.long(unless=[".json"])
-@pytest.mark.parametrize("suffix", [*files.FORMS, ".csv", ".adjlist"])
+@pytest.mark.parametrize("suffix", [*files.WRITERS, ".csv", ".adjlist"])
 def test_reading_makes_as_many_calls_per_edge_in_a_large_file(suffix: str, tmp_path: Path) -> None:
     def calls(n: int) -> int:
         path = tmp_path / f"{n}{suffix}"

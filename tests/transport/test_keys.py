@@ -6,10 +6,11 @@ import pytest
 import zmq
 from hypothesis import given
 from hypothesis import strategies as st
+from zmq.utils.z85 import Z85CHARS
 
 from decent.errors import ConfigError
 from decent.files import keys
-from decent.files.keys import Z85, Keys, is_key
+from decent.files.keys import Keys, is_key
 from decent.transport.curve import new_keys, read_key_pair
 
 
@@ -20,7 +21,7 @@ def test_what_zeromq_makes_is_a_key() -> None:
         assert is_key(pair.secret)
 
 
-@given(st.text(Z85, min_size=40, max_size=40))
+@given(st.text(Z85CHARS.decode(), min_size=40, max_size=40))
 def test_a_key_is_what_zeromq_takes(text: str) -> None:
     socket = zmq.Context.instance().socket(zmq.DEALER)
     try:

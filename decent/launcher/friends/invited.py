@@ -21,7 +21,7 @@ from decent.files.run_folder import RunFolder
 from decent.files.writing import folder_lock, write_secret, write_stored
 from decent.launcher import driver, supervisor
 from decent.launcher.agreement import SettingsMatchCheck
-from decent.launcher.assigned import with_announced, with_reachable_host
+from decent.launcher.assigned import with_reachable_host
 from decent.launcher.friends import folders, successors
 from decent.launcher.friends.entrance import ReachableRendezvous
 from decent.launcher.friends.invitation import InvitationCode, OfferedRun
@@ -227,5 +227,5 @@ class _InvitedConnection:
         hosts = [host for host in (*reached, *own) if host]
         other = min(hosts, key=lambda host: ":" in host, default=LOOPBACK)  # IPv4 if possible
         if participant.entrance.outer_port:  # the server has it, and relays for the workers
-            config = with_announced(config, split_announced(config.runtime.announce)[0])
+            config = config.with_runtime(announce=split_announced(config.runtime.announce)[0])
         return with_reachable_host(config, participant.interface, other)

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from io import StringIO
-from itertools import chain
+from itertools import batched, chain
 from pathlib import Path, PurePath
 from typing import Any, TextIO
 
@@ -45,11 +45,6 @@ TABLES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet", ".arrow")
 TESTS = "files for a test or validation"
 DESCRIPTIONS = re.compile(r"(readme|licen[cs]e)(\.\w+)?|dataset_infos?\.json", re.IGNORECASE)
 """files that describe the tables next to them"""
-
-
-def describe_problems(problems: Problems) -> str:
-    """Return the most frequent problems with their numbers, such as "empty texts (3)"."""
-    return Notes(problems).describe()
 
 
 def find_data(name: str) -> Data:
@@ -153,9 +148,11 @@ class RowReader:
     def _read_path(self, path: Path) -> Iterator[Row]:
         suffix = path.suffix.lower()
         if path.is_dir():
-            yield from self._read_splits(_import_datasets(path.name).load_from_disk(str(path)))
+            datasets = import_extra("datasets", path.name)
+            yield from self._read_splits(datasets.load_from_disk(str(path)))
         elif suffix == ".arrow":
-            yield from self._read_splits(_import_datasets(path.name).Dataset.from_file(str(path)))
+            datasets = import_extra("datasets", path.name)
+            yield from self._read_splits(datasets.Dataset.from_file(str(path)))
         elif suffix == ".zip":
             archive = fsspec.filesystem("zip", fo=str(path), skip_instance_cache=True)
             members = [e for e in archive.find("") if not re.search(r"(^|/)(\.|__MACOSX)", e)]
@@ -203,8 +200,8 @@ class RowReader:
                 self.skipped.counts[f"the split {name}"] += len(loaded[name])
             loaded = loaded[chosen]
         classes = getattr(loaded.features.get("label"), "names", None)
-        for start in range(0, len(loaded), 1000):
-            kept = [number for number in range(start, len(loaded))[:1000] if self.keep()]
+        for numbers in batched(range(len(loaded)), 1000, strict=False):
+            kept = [number for number in numbers if self.keep()]
             columns = loaded[kept] if kept else {}
             if classes and kept:  # the class with the number 0 does not mean "false"
                 names = dict(enumerate(classes))
@@ -333,14 +330,10 @@ def _rows_in_json(content: Any) -> list[Any]:
     return lists[0] if is_table else [content]
 
 
-def _import_datasets(name: str) -> Any:
-    return import_extra("datasets", name)
-
-
 @lru_cache(maxsize=1)
 def _load_from_hub(name: str) -> Any:
     """Return the splits of the data set OWNER/NAME or OWNER/NAME:SUBSET."""
-    datasets = _import_datasets(name)
+    datasets = import_extra("datasets", name)
     remedy = f"there is no such folder in {Path.cwd()} either. Check task.data"
     with TaskError.about(f"the data set {name} on Hugging Face", remedy=remedy):
         return datasets.load_dataset(*name.split(":"))

@@ -9,10 +9,8 @@ import random
 import sqlite3
 import time
 import warnings
-from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 from decent.errors import InputWarning, TaskError
 from decent.tasks.finetune.columns import (
@@ -29,7 +27,7 @@ SHOW_S = 5.0
 """the time between two messages of progress"""
 
 
-class SampleDatabase(Sequence[Sample]):
+class SampleDatabase:
     """Training samples in a temporary database, ordered by the hash of their content.
 
     `sources` are the subfolders or files that they come from.
@@ -67,11 +65,6 @@ class SampleDatabase(Sequence[Sample]):
         for [stored] in self._database.execute("SELECT sample FROM samples ORDER BY digest, rowid"):
             source, text, messages, *more = json.loads(stored)
             yield Sample(source, text, tuple(ChatMessage(*each) for each in messages), *more)
-
-    def __getitem__(self, place: Any) -> Any:
-        if isinstance(place, slice):
-            return [*self][place]
-        return next(islice(self, range(len(self))[place], None))
 
 
 def read_samples(

@@ -32,6 +32,7 @@ from decent.extras import import_extra, install_command
 from decent.files.run_folder import ANSWERS, PRETRAINED
 from decent.files.writing import write_json
 from decent.inputs.numbers import Count, Fraction, Positive, Spread, Whole
+from decent.inputs.tables.notes import Notes
 from decent.learning.task import Options, check_worker
 from decent.model.modules import evaluation_mode
 from decent.runtime import world
@@ -44,7 +45,7 @@ from decent.tasks.finetune.pretrained import (
     load_tokenizer,
     show_progress,
 )
-from decent.tasks.finetune.rows import Data, Problems, dataset_bytes, describe_problems, find_data
+from decent.tasks.finetune.rows import Problems, dataset_bytes, find_data
 from decent.tasks.finetune.samples import SHOW_S, SampleDatabase, is_held_out, read_samples
 from decent.tasks.finetune.tokens import Tokens, tokenize
 
@@ -231,7 +232,9 @@ class Finetune:
         windows = pack_on_disk(tokens, self.settings.context, self._can_pack_texts, self._enough)
         if windows.left_out:
             problems["tokens that fit into no window of task.context"] = windows.left_out
-        _warn_of_unused_data(problems, self._root)
+        if problems:
+            message = f"{Path(self._root).name}: skipped {Notes(problems).describe()}"
+            warnings.warn(message, InputWarning, stacklevel=1)
         return windows
 
     def _shard_predicate(
@@ -367,9 +370,3 @@ def _with_progress(samples: Iterable[Sample]) -> Iterator[Sample]:
             shown_s = time.perf_counter()
             show_progress(f"preparing the texts: {number:,} so far")
         yield sample
-
-
-def _warn_of_unused_data(problems: Problems, root: Data) -> None:
-    if problems:
-        message = f"{Path(root).name}: skipped {describe_problems(problems)}"
-        warnings.warn(message, InputWarning, stacklevel=2)
