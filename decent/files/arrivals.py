@@ -9,24 +9,24 @@ from pathlib import Path
 from typing import BinaryIO
 
 from decent.errors import RuntimeFault
-from decent.files.digests import PIECE, compute_digest, digest_of
+from decent.files.digests import READ_BYTES, compute_digest, digest_of
 from decent.system.files import replace
 
 
-def read_in_pieces(file: BinaryIO, count: int) -> Iterator[bytes]:
+def read_buffers(file: BinaryIO, count: int) -> Iterator[bytes]:
     """Yield the next `count` bytes of a file. Raises OSError if it is shorter."""
     while count:
-        piece = file.read(min(count, PIECE))
-        if not piece:
+        buffer = file.read(min(count, READ_BYTES))
+        if not buffer:
             raise OSError(f"{file.name} was truncated while it was being read")
-        count -= len(piece)
-        yield piece
+        count -= len(buffer)
+        yield buffer
 
 
 def digest_of_first(file: BinaryIO, count: int) -> bytes:
     """Return the digest of the first `count` bytes of a file."""
     file.seek(0)
-    return digest_of(read_in_pieces(file, count))
+    return digest_of(read_buffers(file, count))
 
 
 def known_part(beginning: Path | None, size: int) -> tuple[int, bytes]:
@@ -38,12 +38,12 @@ def known_part(beginning: Path | None, size: int) -> tuple[int, bytes]:
         return known, digest_of_first(file, known)
 
 
-def write_at(incomplete: Path, start: int, pieces: Iterable[bytes | memoryview]) -> None:
+def write_at(incomplete: Path, start: int, buffers: Iterable[bytes | memoryview]) -> None:
     """Replace what an `incomplete` file has from `start` on."""
     incomplete.parent.mkdir(parents=True, exist_ok=True)
     with incomplete.open("ab") as file:
         file.truncate(start)
-        file.writelines(pieces)
+        file.writelines(buffers)
 
 
 def complete(incomplete: Path, digest: bytes, path: Path) -> None:

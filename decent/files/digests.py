@@ -21,7 +21,7 @@ from decent.files.writing import is_disk_full, write_atomic
 from decent.system.files import flush_to_disk, replace
 
 SUFFIX = ".xxh3"
-PIECE = 1 << 20
+READ_BYTES = 1 << 20
 """bytes read at once"""
 REMEDY = "copy the file again; if you changed it yourself, delete its digest, {}"
 
@@ -29,14 +29,14 @@ REMEDY = "copy the file again; if you changed it yourself, delete its digest, {}
 def compute_digest(path: Path) -> str:
     """Return the xxh3-128 of a file's content in hexadecimal. Raises OSError."""
     with path.open("rb") as file:
-        return digest_of(iter(partial(file.read, PIECE), b"")).hex()
+        return digest_of(iter(partial(file.read, READ_BYTES), b"")).hex()
 
 
-def digest_of(parts: Iterable[bytes | memoryview]) -> bytes:
-    """Return the xxh3-128 of the concatenated `parts`."""
+def digest_of(buffers: Iterable[bytes | memoryview]) -> bytes:
+    """Return the xxh3-128 of the concatenated `buffers`."""
     state = xxhash.xxh3_128()
-    for part in parts:
-        state.update(part)
+    for buffer in buffers:
+        state.update(buffer)
     return state.digest()
 
 

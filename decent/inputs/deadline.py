@@ -6,15 +6,15 @@ from datetime import datetime, time, timedelta
 from decent.errors import ConfigError
 
 UNITS_S = {"d": 86_400, "h": 3600, "min": 60, "m": 60, "s": 1}
-PART = re.compile(r"(\d{1,7}(?:\.\d+)?) ?(d|h|min|m|s) ?")
+TERM = re.compile(r"(\d{1,7}(?:\.\d+)?) ?(d|h|min|m|s) ?")
 LONGEST_S = 3650 * UNITS_S["d"]
 
 
 def deadline_after(duration: str, now: datetime) -> datetime:
     """Return `now` plus a duration such as "8h" or "1h30m". Raises ConfigError if it is invalid."""
     text = duration.strip().lower()
-    seconds = sum(float(number) * UNITS_S[unit] for number, unit in PART.findall(text))
-    if PART.sub("", text) or not 0 < seconds <= LONGEST_S:
+    seconds = sum(float(number) * UNITS_S[unit] for number, unit in TERM.findall(text))
+    if TERM.sub("", text) or not 0 < seconds <= LONGEST_S:
         raise ConfigError(
             f"--for {duration} is not a duration above 0", remedy="write 8h, 90m, 1h30m or 2d"
         )

@@ -65,9 +65,9 @@ INTEGERS = r"[IU]\d+|BOOL"
 SINGLE = "F32", "F16", "BF16"
 REAL = "F64", *SINGLE
 
-PART = 1 << 15
+CHUNK = 1 << 15
 """values of each model that are merged at once; they fit into the processor's cache"""
-BLOCK = 32 * PART
+BATCH = 32 * CHUNK
 """values that are merged while those before them are written"""
 
 
@@ -193,9 +193,9 @@ def _write_safetensors(
     text += b" " * (-len(text) % 8)
     target.write(len(text).to_bytes(8, "little") + text)
     for name in names:
-        parts = [merged[name].reshape(-1)] if name in merged else merger.parts(name)
-        for part in parts:
-            target.write(part.view(torch.uint8).numpy().data)
+        chunks = [merged[name].reshape(-1)] if name in merged else merger.chunks(name)
+        for chunk in chunks:
+            target.write(chunk.view(torch.uint8).numpy().data)
 
 
 def _itemsize(dtype: str) -> int:
@@ -242,9 +242,9 @@ class _TensorMerger:
         found = Relations(len(self._models))
         for name in filter(self._is_elementwise, self.kinds):
             flat = [model.tensor(name).reshape(-1) for model in self._models]
-            for start in range(0, flat[0].numel(), PART):
-                parts = [values[start : start + PART] for values in flat]
-                found.add(torch.stack(parts).double().numpy())
+            for start in range(0, flat[0].numel(), CHUNK):
+                chunks = [values[start : start + CHUNK] for values in flat]
+                found.add(torch.stack(chunks).double().numpy())
         return found
 
     def _prepared_rows(self, joint: Joint, name: str) -> NDArray[np.floating]:
@@ -276,33 +276,33 @@ class _TensorMerger:
 
     def _apply_operator(self, joint: Joint, name: str) -> Vector:
         rows = self._prepared_rows(joint, name)
-        chunks = (rows[:, k : k + PART].astype(np.float64) for k in range(0, rows.shape[1], PART))
+        chunks = (rows[:, k : k + CHUNK].astype(np.float64) for k in range(0, rows.shape[1], CHUNK))
         combined = [joint.combine(chunk, self._shares, self._relations) for chunk in chunks]
         return np.concatenate([np.empty(0), *combined]) + self._base_values(name)
 
-    def parts(self, name: str) -> Iterator[Tensor]:
+    def chunks(self, name: str) -> Iterator[Tensor]:
         """Yield the values of a merged tensor, some at a time, as flat tensors."""
         if not self._is_elementwise(name) or self._base is not None:
             yield self._merge_tensor(name).contiguous().reshape(-1)
             return
         flat = [model.tensor(name).reshape(-1) for model in self._models]
         size = flat[0].numel()
-        with ThreadPoolExecutor() as threads:  # merges a block while the one before is written
+        with ThreadPoolExecutor() as threads:  # merges a batch while the one before is written
             ready: Iterator[Tensor] = iter(())
-            for start in range(0, size, BLOCK):
-                starts = range(start, min(start + BLOCK, size), PART)
-                next_block = threads.map(partial(self._merged_part, name, flat), starts)
+            for start in range(0, size, BATCH):
+                starts = range(start, min(start + BATCH, size), CHUNK)
+                next_batch = threads.map(partial(self._merged_chunk, name, flat), starts)
                 yield from ready
-                ready = next_block
+                ready = next_batch
             yield from ready
 
-    def _merged_part(self, name: str, flat: Sequence[Tensor], start: int) -> Tensor:
-        """Merge one slice of a tensor, from offset `start`; `flat` has each model's values."""
-        merged = self._merge_values([values[start : start + PART] for values in flat])
+    def _merged_chunk(self, name: str, flat: Sequence[Tensor], start: int) -> Tensor:
+        """Merge one chunk of a tensor, from offset `start`; `flat` has each model's values."""
+        merged = self._merge_values([values[start : start + CHUNK] for values in flat])
         if torch.isfinite(merged.sum()):
             return merged.to(flat[0].dtype)
         # merging the whole tensor keeps infinities that are allowed, and reports others by name
-        return self._average_tensor(name).reshape(-1)[start : start + PART].contiguous()
+        return self._average_tensor(name).reshape(-1)[start : start + CHUNK].contiguous()
 
     def _is_elementwise(self, name: str) -> bool:
         """Tell whether each value of a tensor is merged independently of all other values."""
@@ -315,8 +315,8 @@ class _TensorMerger:
             rows = torch.stack([*values]).double().numpy()
             return torch.from_numpy(self._joint.combine(rows, self._shares, self._relations))
         total = torch.zeros(len(values[0]), dtype=torch.float64)
-        for part, share in zip(values, self._shares.tolist(), strict=True):
-            total.add_(part, alpha=share)
+        for chunk, share in zip(values, self._shares.tolist(), strict=True):
+            total.add_(chunk, alpha=share)
         return total
 
     def _merge_tensor(self, name: str) -> Tensor:

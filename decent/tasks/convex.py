@@ -115,8 +115,8 @@ class ConvexTask(Options, ABC):
         order = stream(self.seed, "rows").permutation(len(values))
         return design[order], self.as_targets(values)[order]
 
-    def _part(self, worker: int) -> Local:
-        """Return a worker's data. A row of zeros, which has no gradient, fills a short part."""
+    def _shard(self, worker: int) -> Local:
+        """Return a worker's data. A row of zeros, which has no gradient, fills a short shard."""
         if not self.file:
             return self.local(worker)
         design, targets = (each[worker :: self._workers] for each in self._rows)
@@ -135,7 +135,7 @@ class ConvexTask(Options, ABC):
             raise TaskError(f"workers = {workers} is less than 1")
         self._workers = workers
         if self._problem is None or self._problem.n != workers:
-            designs, targets = zip(*map(self._part, range(workers)), strict=True)
+            designs, targets = zip(*map(self._shard, range(workers)), strict=True)
             self._problem = self.problem(np.stack(designs), np.stack(targets))
         return self._problem
 
@@ -145,11 +145,11 @@ class ConvexTask(Options, ABC):
     def data(self, worker: int, workers: int) -> TensorDataset:
         check_worker(worker, workers)
         self._workers = workers
-        return TensorDataset(*(torch.from_numpy(part)[None] for part in self._part(worker)))
+        return TensorDataset(*(torch.from_numpy(each)[None] for each in self._shard(worker)))
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         x = next(model.parameters())
-        designs, targets = (part.to(x.device) for part in batch)
+        designs, targets = (each.to(x.device) for each in batch)
         return self.misfit(model(designs), targets) + self.penalty / 2 * x.square().sum()
 
     def evaluate(self, model: nn.Module) -> dict[str, float]:

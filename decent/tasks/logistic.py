@@ -30,7 +30,7 @@ from decent.inputs.numbers import Amount, Count, Positive
 from decent.schedule import stream
 from decent.tasks.convex import DTYPE, Convex, ConvexTask, Local, check_local_data
 
-CHUNK = 1 << 22
+MAX_VALUES = 1 << 22
 """values of an intermediate tensor, at most: 32 MiB"""
 ROUNDS = 100
 """iterations of Newton's method, at most; about ten are needed"""
@@ -67,20 +67,20 @@ class LogisticObjective(Convex):
         self.optimal_value = float(self.values(self.optimum[None]))
 
     def gradients(self, points: Tensor, workers: Tensor, drawn: Tensor) -> tuple[Tensor, None]:
-        parts = self._split_into_batches(points, workers)
-        return torch.cat([_gradient(self._signed[i], x, self._l2) for x, i in parts]), None
+        batches = self._split_into_batches(points, workers)
+        return torch.cat([_gradient(self._signed[i], x, self._l2) for x, i in batches]), None
 
     def dual_gradients(self, y: Tensor, workers: Tensor) -> Tensor:
         found = []
-        for part, i in self._split_into_batches(y, workers):
+        for batch, i in self._split_into_batches(y, workers):
             slope = partial(_gradients_and_hessians, self._signed[i], self._l2)
-            found.append(newton(slope, self.optimum.expand_as(part), part))
+            found.append(newton(slope, self.optimum.expand_as(batch), batch))
         return torch.cat(found)
 
     def values(self, points: Tensor) -> Tensor:
         everyone = self._signed.reshape(-1, self.size).T
-        parts = torch.split(points, self._points_per_batch(self.n * self._samples))
-        losses = torch.cat([-logsigmoid(x @ everyone).mean(1) for x in parts])
+        batches = torch.split(points, self._points_per_batch(self.n * self._samples))
+        losses = torch.cat([-logsigmoid(x @ everyone).mean(1) for x in batches])
         return losses + self._l2 / 2 * points.square().sum(1)
 
     def _split_into_batches(
@@ -91,7 +91,7 @@ class LogisticObjective(Convex):
 
     def _points_per_batch(self, samples: int) -> int:
         """Return how many points to process at once, each with `samples` of its own."""
-        return max(1, CHUNK // (samples * self.size))
+        return max(1, MAX_VALUES // (samples * self.size))
 
 
 @dataclass(eq=False)

@@ -1,7 +1,7 @@
 """A language model on text files, which predicts the next byte.
 
-Whole documents, or pieces of long ones, are divided among the workers, so that no two workers read
-the same text. They are assigned in the order of a hash of their names, or, with `sharding =
+Whole documents, or passages of long ones, are divided among the workers, so that no two workers
+read the same text. They are assigned in the order of a hash of their names, or, with `sharding =
 "sources"`, all documents of a folder go to one worker, which then sees only one kind of text. Each
 worker cuts its text into consecutive windows and reads them in random order. In one pass every byte
 is read once, also if the run is interrupted and resumed. Every `HELD`-th document is for the test.
@@ -39,8 +39,8 @@ TESTED = 64
 """windows of the test on which a model is evaluated, at most"""
 PROBES = 4
 """windows of the test for which `predictions` returns probabilities"""
-PIECE = 1 << 14
-"""bytes of the pieces of long documents"""
+PASSAGE_BYTES = 1 << 14
+"""bytes of the passages of long documents"""
 LIBRARY = Path(sysconfig.get_paths()["stdlib"])
 EXCLUDED = {"site-packages", "test", "tests", "idle_test", "__pycache__"}
 """folders of Python's library that are not read"""
@@ -139,7 +139,7 @@ def _documents(root: Path) -> list[tuple[str, bytes]]:
 
 
 def _read_documents(root: Path) -> Iterator[tuple[str, bytes]]:
-    """Yield the names and contents of all text files that are not hidden, long ones in pieces.
+    """Yield the names and contents of all text files that are not hidden, long ones in passages.
 
     Warns of files that are not text. Raises NotUtf8 for text in another encoding.
     """
@@ -152,8 +152,8 @@ def _read_documents(root: Path) -> Iterator[tuple[str, bytes]]:
             continue
         text_files.decode(text, path)
         text = text.removeprefix(codecs.BOM_UTF8)
-        for start in range(0, len(text), PIECE):
-            yield f"{name}:{start}", text[start : start + PIECE]
+        for start in range(0, len(text), PASSAGE_BYTES):
+            yield f"{name}:{start}", text[start : start + PASSAGE_BYTES]
     if others:
         kinds = ", ".join(f"{count} {kind}" for kind, count in others.most_common(5))
         message = f"{root}: ignored {others.total()} files that are not text: {kinds}"

@@ -49,7 +49,7 @@ WELL_CONNECTED = 200.0
 """The largest λ_max/λ₂ for which Λ⁺ is computed as a polynomial."""
 PRECISION = 1e-7
 """The relative error of the polynomial that approximates Λ⁺."""
-BLOCK = 32
+BATCH = 32
 """Columns of Λ⁺ computed at a time."""
 
 
@@ -118,12 +118,12 @@ def effective_resistances(n: int, pairs: Pairs, rates: Vector) -> Vector:
     columns = _inverse_by_lu(sparse) if bounds is None else _inverse_by_chebyshev(sparse, *bounds)
     diagonal = np.empty(n)  # of the inverse
     at_edges = np.empty(len(pairs))  # its entries (i, j)
-    for first in range(0, n, BLOCK):
-        last = min(first + BLOCK, n)
-        block = columns(first, last)
-        diagonal[first:last] = block[np.arange(first, last), np.arange(last - first)]
+    for first in range(0, n, BATCH):
+        last = min(first + BATCH, n)
+        batch = columns(first, last)
+        diagonal[first:last] = batch[np.arange(first, last), np.arange(last - first)]
         here = slice(*np.searchsorted(i, [first, last]))
-        at_edges[here] = block[j[here], i[here] - first]
+        at_edges[here] = batch[j[here], i[here] - first]
     return np.asarray(diagonal[i] + diagonal[j] - 2 * at_edges)
 
 

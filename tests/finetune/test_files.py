@@ -127,7 +127,7 @@ def test_a_list_in_parts_is_that_of_the_json_module(
     path = tmp_path_factory.getbasetemp() / "list.json"
     path.write_text(json.dumps([{"text": text} for text in texts], indent=indent))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(rows, "CHUNK", chunk)
+        patch.setattr(rows, "READ_SIZE", chunk)
         assert [row for _, row in rows.RowReader().read(path)] == json.loads(path.read_text())
 
 

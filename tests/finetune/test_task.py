@@ -224,7 +224,7 @@ def test_of_large_data_only_what_the_run_needs_is_prepared(
     base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The rows are mostly a column that is ignored, so the first estimate is too small."""
-    monkeypatch.setattr(packing, "BLOCK", 256)
+    monkeypatch.setattr(packing, "BATCH_TOKENS", 256)
     lines = [json.dumps({"text": f"cat {k}", "more": "x" * 500}) for k in range(10_000)]
     (tmp_path / "a.jsonl").write_text("\n".join(lines))
     task = make(base, tmp_path, test_tokens=100)

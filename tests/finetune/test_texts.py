@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.errors import InputWarning, TaskError
-from decent.tasks.finetune.columns import PIECE, ChatMessage, Sample, cut_text, samples_in_row
+from decent.tasks.finetune.columns import MAX_PASSAGE, ChatMessage, Sample, cut_text, samples_in_row
 from decent.tasks.finetune.packing import pack
 from decent.tasks.finetune.samples import is_held_out, read_samples
 from decent.tasks.finetune.templates import Template
@@ -122,12 +122,14 @@ def test_unusable_data_are_explained(tmp_path: Path, files: dict[str, str], name
         read_samples(tmp_path / "missing")
 
 
-@given(st.lists(st.sampled_from(["a", " ", "\n", "\n\n"]), max_size=9), st.integers(0, 3 * PIECE))
+@given(
+    st.lists(st.sampled_from(["a", " ", "\n", "\n\n"]), max_size=9), st.integers(0, 3 * MAX_PASSAGE)
+)
 def test_pieces_of_a_text_are_the_text(parts: list[str], fill: int) -> None:
     text = "".join(parts).join(["word " * (fill // 10), "x" * (fill // 2)])
     pieces = cut_text(text)
     assert "".join(pieces) == text
-    assert all(len(piece) <= PIECE for piece in pieces)
+    assert all(len(piece) <= MAX_PASSAGE for piece in pieces)
 
 
 @given(WORDS, st.floats(0.01, 0.5), st.floats(0.01, 0.5))

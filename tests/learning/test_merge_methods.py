@@ -44,7 +44,7 @@ METHODS: dict[str, dict[str, Any]] = {
 def test_files_are_merged_as_vectors_are(
     files: list[Path], name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(file_merge, "PART", 64)
+    monkeypatch.setattr(file_merge, "CHUNK", 64)
     out, operator = files[0].with_name("out.safetensors"), get(name, **METHODS[name])
     file_merge.merge_files(files[1:], out, operator=operator, base=files[0])
     tensors = [load_state(path) for path in files]

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from decent.errors import ConfigError
 from decent.files.machines import MembershipRecord
-from decent.launcher.machine.places import FreeSlotSearch
+from decent.launcher.machine.places import FreePlaceSearch
 from decent.launcher.machine.roster import Roster
 from decent.launcher.machine.setup import MachineSetup
 from decent.launcher.machine.situation import DecisionInputs
@@ -26,7 +26,7 @@ def search(
     former: tuple[int, ...] = (),
     expected: int = 0,
     trained: int = 0,
-) -> FreeSlotSearch:
+) -> FreePlaceSearch:
     setup = MachineSetup(
         places + 1, "r", False, range(1, places + 1), wanted_places=cards, expected_guests=expected
     )
@@ -35,7 +35,7 @@ def search(
         roster.record_status(each, True, 0.0)
     own = MembershipRecord(name="own", id="own", workers=[*former], trained=trained)
     stored = StoredCheckpoints("r", {me: [(0, 1)] for me in former if trained}, trained)
-    return FreeSlotSearch(DecisionInputs(setup, own, roster, stored), 0.0)
+    return FreePlaceSearch(DecisionInputs(setup, own, roster, stored), 0.0)
 
 
 @given(st.lists(st.integers(1, 4), min_size=1, max_size=4), st.integers(0, 8))

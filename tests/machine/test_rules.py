@@ -12,7 +12,7 @@ from decent.launcher import machine
 from decent.launcher.machine import lineage, succession
 from decent.launcher.machine.lineage import TrainedStepCounter, trained_steps_at
 from decent.launcher.machine.own import OwnMachine
-from decent.launcher.machine.places import free_worker_slots
+from decent.launcher.machine.places import free_places
 from decent.launcher.machine.roster import Roster
 from decent.launcher.machine.stored import best_cut, checkpoints_in_cut
 
@@ -64,8 +64,8 @@ def test_a_newcomer_leaves_the_place_of_the_newest_model_free() -> None:
     ]
     present = [MembershipRecord(name="", id="4", workers=[4], run="id")]
     newcomer = MembershipRecord(name="", id="new")
-    assert free_worker_slots(range(1, 5), newcomer, gone, present) == [3, 2, 1]
-    assert free_worker_slots(range(1, 5), gone[0], gone[1:], present)[0] == 1
+    assert free_places(range(1, 5), newcomer, gone, present) == [3, 2, 1]
+    assert free_places(range(1, 5), gone[0], gone[1:], present)[0] == 1
 
 
 @pytest.mark.parametrize(

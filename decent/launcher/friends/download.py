@@ -170,7 +170,7 @@ class DataDownload:
         if self._left is None:
             session.ask([])
             length = session.read_number()
-            listing = b"".join(session.pieces(min(length, self._max_listing_bytes)))
+            listing = b"".join(session.buffers(min(length, self._max_listing_bytes)))
             if data.digest_of_listing(listing) != self._digest:
                 raise RuntimeFault("the data of this run have changed. Repeat this command")
             self._load_file_list(listing)
@@ -217,17 +217,17 @@ class DataDownload:
         if start and beginning is not None and beginning != incomplete:
             shutil.copyfile(beginning, incomplete)
 
-        def pieces() -> Iterator[memoryview]:
+        def buffers() -> Iterator[memoryview]:
             done = start
-            for piece in session.pieces(file.size - start):
-                yield piece
-                done += len(piece)
-                self.received += len(piece)
+            for buffer in session.buffers(file.size - start):
+                yield buffer
+                done += len(buffer)
+                self.received += len(buffer)
                 self._show_progress(done)
 
-        arrivals.write_at(incomplete, start, pieces())
+        arrivals.write_at(incomplete, start, buffers())
         os.utime(incomplete, (file.changed_s, file.changed_s))
-        digest = b"".join(session.pieces(DIGEST_BYTES))
+        digest = b"".join(session.buffers(DIGEST_BYTES))
         arrivals.complete(incomplete, digest, data.received_file_path(self._folder, file.name))
 
     def _show_progress(self, of_present_file: int) -> None:
@@ -264,15 +264,15 @@ class _DownloadSession:
         except OSError:
             raise _ConnectionLost from None
 
-    def pieces(self, count: int) -> Iterator[memoryview]:
+    def buffers(self, count: int) -> Iterator[memoryview]:
         """Yield the next `count` bytes of the response."""
         while count:
             try:
-                piece = self._reader.read_some(count)
+                buffer = self._reader.read_some(count)
             except OSError:
                 raise _ConnectionLost from None
-            count -= len(piece)
-            yield piece
+            count -= len(buffer)
+            yield buffer
 
     def read_number(self) -> int:
-        return int.from_bytes(b"".join(self.pieces(8)))
+        return int.from_bytes(b"".join(self.buffers(8)))

@@ -131,7 +131,7 @@ class OfferedRun(msgspec.Struct, frozen=True):
     min_workers: int | None = None
     """`runtime.min_workers` of the inviting machine"""
     workers: int = 1
-    """the inviting machine's number of workers; others cannot take their slots"""
+    """the inviting machine's number of workers; others cannot take their places"""
     requirements: Requirements = Requirements()
     has_relay: bool = False
     """whether the machines meet at a relay"""
@@ -145,7 +145,7 @@ class OfferedRun(msgspec.Struct, frozen=True):
     data_of_task: dict[str, str] = {}
     """options of the task that name these data"""
     wait_for: int = 0
-    """how many machines are expected; one with several GPUs leaves a slot for each of them"""
+    """how many machines are expected; one with several GPUs leaves a place for each of them"""
     is_open: bool = False
     """whether the run grows with each machine that joins"""
     is_private: bool = False

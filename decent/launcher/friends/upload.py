@@ -18,7 +18,7 @@ from contextlib import suppress
 
 import msgspec
 
-from decent.files.arrivals import digest_of_first, read_in_pieces
+from decent.files.arrivals import digest_of_first, read_buffers
 from decent.launcher.friends.data import OutgoingFiles, Size
 from decent.launcher.friends.invitation import InvitationCode
 from decent.launcher.servers import Place
@@ -107,6 +107,6 @@ class DataFileServer:
                 start = 0
             writer.write(start.to_bytes(8))
             file.seek(start)
-            for piece in read_in_pieces(file, size - start):
-                writer.write(piece)
+            for buffer in read_buffers(file, size - start):
+                writer.write(buffer)
             writer.write(digest_of_first(file, size))

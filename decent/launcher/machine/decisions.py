@@ -34,7 +34,7 @@ from decent.launcher.machine.situation import DecisionInputs, WaitDecision
 from decent.launcher.machine.stored import StoredCheckpoints
 
 DISPLACED_S = 6.0
-"""the time after which a machine gives up a slot that a server has reserved for another one"""
+"""the time after which a machine gives up a place that a server has reserved for another one"""
 RESULTS_S = 60.0
 """how long it waits for the results of machines that were merged with it"""
 
@@ -92,7 +92,7 @@ class MachineLifecycle:
         self._has_finished = False  # early, for the sake of the others
 
         # each of these is set for one or two stages
-        self._search: places.FreeSlotSearch
+        self._search: places.FreePlaceSearch
         self._choice: choice.StartDecision
         self._attempt: StartAttempt
         self._stop_reason: str
@@ -151,7 +151,7 @@ class MachineLifecycle:
         is_running = bool(succession.machines_serving_a_model(self.roster.present))
         if has_waited or are_all_there or is_running or choice.is_new_run(now):
             choice.check_can_still_join(now)
-            self._search = places.FreeSlotSearch(now, self._now_s)
+            self._search = places.FreePlaceSearch(now, self._now_s)
             self._enter_stage(MachineStage.CHOOSING if self._has_place else MachineStage.CLAIMING)
 
     def _claim_workers(self) -> None:

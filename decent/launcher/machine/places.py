@@ -17,7 +17,7 @@ PATIENCE_S = 4.0
 AGAIN_S = 0.5
 
 
-class FreeSlotSearch:
+class FreePlaceSearch:
     """Chooses which worker numbers a joining machine requests from the servers, with retries."""
 
     def __init__(self, now: DecisionInputs, now_s: float) -> None:
@@ -59,7 +59,7 @@ class FreeSlotSearch:
         """
         now = self._now
         others = now.roster.others
-        free = free_worker_slots(now.setup.places, now.own, others, now.roster.present)
+        free = free_places(now.setup.places, now.own, others, now.roster.present)
         may_return = [each for each in others if each.step and each.state != "removed"]
         kept = {place for each in may_return for place in each.workers} - {*now.own.workers}
         guests = self._other_guests()
@@ -107,7 +107,7 @@ class FreeSlotSearch:
             )
 
 
-def free_worker_slots(
+def free_places(
     places: Sequence[int],
     own: MembershipRecord,
     others: Sequence[MembershipRecord],

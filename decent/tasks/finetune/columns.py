@@ -47,8 +47,8 @@ ROLES = {
 }
 """names of roles → their names in chat templates"""
 USUAL_ROLES = ("system", "user", "assistant", "tool", "developer", "ipython")
-PIECE = 8192
-"""the largest number of characters in a piece of a long text"""
+MAX_PASSAGE = 8192
+"""the largest number of characters in a passage of a long text"""
 
 
 class ChatMessage(NamedTuple):
@@ -88,7 +88,7 @@ class Sample(NamedTuple):
     text: str = ""
     messages: tuple[ChatMessage, ...] = ()
     is_end: bool = True
-    """whether the text ends with this piece"""
+    """whether the text ends with this passage"""
     variables: dict[str, Any] | None = None
     """for the chat template, such as `tools`"""
 
@@ -182,9 +182,9 @@ def samples_in_row(row: Row, source: str = "", ignored: Problems | None = None) 
         if not isinstance(text, str) or not text.strip():
             raise UnusableRow("empty texts")
         continues = cells.take(CONTINUES)
-        pieces = cut_text(text)
-        for number, piece in enumerate(pieces, 1):
-            yield Sample(source, piece, is_end=number == len(pieces) and not continues)
+        passages = cut_text(text)
+        for number, passage in enumerate(passages, 1):
+            yield Sample(source, passage, is_end=number == len(passages) and not continues)
     cells.count_unparsed("the column", ignored)
 
 
@@ -364,16 +364,16 @@ def _without_none(value: Any) -> Any:
 
 
 def cut_text(text: str) -> list[str]:
-    """Cut `text` into pieces of at most PIECE characters, after a paragraph or at least a word."""
-    pieces = []
+    """Cut `text` into passages of at most MAX_PASSAGE characters, after a paragraph or a word."""
+    passages = []
     start = 0
-    while len(text) - start > PIECE:
-        end = start + PIECE
+    while len(text) - start > MAX_PASSAGE:
+        end = start + MAX_PASSAGE
         for mark in ("\n\n", "\n", " "):
-            found = text.rfind(mark, start + PIECE // 2, end)
+            found = text.rfind(mark, start + MAX_PASSAGE // 2, end)
             if found >= 0:
                 end = found + len(mark)
                 break
-        pieces.append(text[start:end])
+        passages.append(text[start:end])
         start = end
-    return [*pieces, text[start:]]
+    return [*passages, text[start:]]

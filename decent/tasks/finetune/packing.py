@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from decent.tasks.finetune.tokens import Tokens
 
-BLOCK = 1 << 19
+BATCH_TOKENS = 1 << 19
 """tokens that are packed at once"""
 
 
@@ -37,28 +37,30 @@ class PackedSequences(NamedTuple):
 def pack(texts: Iterable[Tokens], context: int, together: bool = True) -> PackedSequences:
     """Pack `texts` into windows of `context` tokens, by best-fit decreasing bin packing.
 
-    If `together` is false, each piece of a text has a window of its own.
+    If `together` is false, each segment of a text has a window of its own.
     """
-    pieces = []
+    segments = []
     tokens = 0
     for text in texts:
         tokens += len(text.ids)
-        pieces += [piece for piece in _cut_into_pieces(text, context) if piece.counted[1:].any()]
-    pieces.sort(key=lambda piece: -len(piece.ids))
-    lengths = [len(piece.ids) if together else context for piece in pieces]
+        segments += [
+            segment for segment in _cut_into_segments(text, context) if segment.counted[1:].any()
+        ]
+    segments.sort(key=lambda segment: -len(segment.ids))
+    lengths = [len(segment.ids) if together else context for segment in segments]
     places, windows = _assign_windows(lengths, context)
 
     shape = (windows, context)
     packed = PackedSequences(
         np.zeros(shape, np.int32), np.zeros(shape, bool), np.zeros(shape, np.int32), 0
     )
-    for piece, (window, start) in zip(pieces, places, strict=True):
-        place = slice(start, start + len(piece.ids))
-        packed.tokens[window, place] = piece.ids
-        packed.counted[window, place] = piece.counted
+    for segment, (window, start) in zip(segments, places, strict=True):
+        place = slice(start, start + len(segment.ids))
+        packed.tokens[window, place] = segment.ids
+        packed.counted[window, place] = segment.counted
         packed.counted[window, start] = False
-        packed.positions[window, place] = np.arange(len(piece.ids))
-    return packed._replace(left_out=tokens - sum(len(piece.ids) for piece in pieces))
+        packed.positions[window, place] = np.arange(len(segment.ids))
+    return packed._replace(left_out=tokens - sum(len(segment.ids) for segment in segments))
 
 
 def pack_on_disk(
@@ -68,8 +70,8 @@ def pack_on_disk(
     count = left_out = 0
     with ExitStack() as stack:
         files = [stack.enter_context(TemporaryFile()) for _ in range(3)]
-        for block in _group_into_blocks(texts, 1 if together else context):
-            windows = pack(block, context, together)
+        for batch in _group_into_batches(texts, 1 if together else context):
+            windows = pack(batch, context, together)
             for file, column in zip(files, windows[:3], strict=True):
                 file.write(column.tobytes())
                 file.flush()
@@ -88,31 +90,31 @@ def pack_on_disk(
         )
 
 
-def _group_into_blocks(texts: Iterable[Tokens], least: int) -> Iterator[list[Tokens]]:
-    """Group texts into lists of about BLOCK tokens; a short text counts as `least` tokens."""
-    block = []
+def _group_into_batches(texts: Iterable[Tokens], least: int) -> Iterator[list[Tokens]]:
+    """Group texts into lists of about BATCH_TOKENS; a short text counts as `least` tokens."""
+    batch = []
     places = 0
     for text in texts:
-        block.append(text)
+        batch.append(text)
         places += max(least, len(text.ids))
-        if places >= BLOCK:
-            yield block
-            block = []
+        if places >= BATCH_TOKENS:
+            yield batch
+            batch = []
             places = 0
-    yield block
+    yield batch
 
 
-def _cut_into_pieces(text: Tokens, context: int) -> Iterator[Tokens]:
-    """Split a text into chunks of at most `context` tokens; a conversation is truncated instead."""
+def _cut_into_segments(text: Tokens, context: int) -> Iterator[Tokens]:
+    """Split a text into segments of at most `context` tokens; a conversation is truncated."""
     is_conversation = not text.counted.all()
     end = context if is_conversation else len(text.ids)
     for start in range(0, min(end, len(text.ids)), context):
-        piece = slice(start, start + context)
-        yield Tokens(text.ids[piece], text.counted[piece])
+        segment = slice(start, start + context)
+        yield Tokens(text.ids[segment], text.counted[segment])
 
 
 def _assign_windows(lengths: Sequence[int], context: int) -> tuple[list[tuple[int, int]], int]:
-    """Assign each piece a (window, offset) by best fit; also return the number of windows."""
+    """Assign each segment a (window, offset) by best fit; also return the number of windows."""
     places = []
     free: list[tuple[int, int]] = []  # (free places, window), sorted
     windows = 0

@@ -35,7 +35,7 @@ Problems = Counter[str]
 """what cannot be used, such as "lines that are not JSON", and how often"""
 Data = Path | str
 """a file or folder, or the name of a data set on the hub"""
-CHUNK = 1 << 20
+READ_SIZE = 1 << 20
 """characters that are read at once"""
 CONTINUES = "decent.continues"
 """a column of rows that are only a part of a long text"""
@@ -226,14 +226,14 @@ class RowReader:
 
     def _read_lines_of_json(self, file: TextIO) -> Iterator[Row]:
         """Yield the rows of a JSON Lines file, also if it turns out to be ordinary JSON."""
-        start = file.read(CHUNK)
+        start = file.read(READ_SIZE)
         if ONE_VALUE.match(start.lstrip()):
             yield from self._read_json(file, start)
         else:
             yield from self._parse_json_lines(chain(StringIO(start + file.readline()), file))
 
     def _read_json(self, file: TextIO, start: str = "") -> Iterator[Row]:
-        start = start or file.read(CHUNK)
+        start = start or file.read(READ_SIZE)
         if start.lstrip().startswith("["):
             values = self._stream_json_array(start.replace("[", "", 1), file)
         else:
@@ -265,7 +265,7 @@ class RowReader:
             try:
                 value, place = decoder.raw_decode(text, place)
             except ValueError as error:
-                more = file.read(max(CHUNK, len(text) - place))
+                more = file.read(max(READ_SIZE, len(text) - place))
                 if not more:
                     line += text.count("\n", 0, getattr(error, "pos", place))
                     self.skipped.add("the rest of JSON lists after a syntax error", line)
@@ -301,8 +301,8 @@ class RowReader:
                 yield self.from_cells(cells)
 
     def _read_text(self, file: TextIO) -> Iterator[Row]:
-        text = file.read(CHUNK)
-        size = CHUNK // 16
+        text = file.read(READ_SIZE)
+        size = READ_SIZE // 16
         while more := file.read(size):
             text += more
             while len(text) > size:

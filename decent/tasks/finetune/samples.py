@@ -51,7 +51,7 @@ class SampleDatabase:
             is_start = sample.is_end
 
     def count_repeats(self) -> int:
-        """Return the number of samples that equal an earlier one, without pieces of long texts."""
+        """Return the number of samples that equal an earlier one, except passages of long texts."""
         [[count]] = self._database.execute(
             "SELECT count(*) - count(DISTINCT sample) FROM samples WHERE whole AND digest IN "
             "(SELECT digest FROM samples GROUP BY digest HAVING count(*) > 1)"
