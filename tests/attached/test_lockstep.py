@@ -83,7 +83,7 @@ class Classifier(torch.nn.Module):
         return {"loss": cross_entropy(self.layers(x), labels)}
 arguments = TrainingArguments(
     "out", per_device_train_batch_size=16, num_train_epochs=8, save_strategy="no", report_to=[],
-    disable_tqdm=True,
+    disable_tqdm=True, lr_scheduler_type="constant",
 )
 rows = [{"x": row, "labels": label} for row, label in data]
 Trainer(Classifier(), arguments, train_dataset=rows, optimizers=(optimizer, None)).train()
