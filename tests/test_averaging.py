@@ -309,8 +309,8 @@ def test_the_averaging_follows_from_what_is_named(words: str, expected: Method) 
         ("digits", "schedule.every=5", "this run averages in pairs"),
         ("digits", "schedule.correct_drift=true", "this run averages in pairs"),
         (None, "dynamics.every=5", "Set schedule.every instead"),
-        (None, "schedule=continuous exchange.codec=int8", "no effect on continuous means"),
-        (None, "schedule=continuous topology.rate=0.1", "no effect on continuous means"),
+        (None, "schedule=continuous exchange.codec=int8", "no effect on all-to-all averaging"),
+        (None, "schedule=continuous topology.rate=0.1", "no effect on all-to-all averaging"),
         (None, "averaging=pair", "Did you mean pairs"),
     ],
 )

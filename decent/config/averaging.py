@@ -405,7 +405,7 @@ def _check_continuous(keys: Keys, defaulted: Collection[str]) -> None:
     for key in (*RATES, "exchange.codec", "exchange.clip"):
         if key in keys and key not in defaulted and keys[key] != CONTINUOUS.get(key):
             raise ConfigError(
-                f"{key} has no effect on continuous means",
+                f"{key} has no effect on all-to-all averaging",
                 remedy=f'remove {key}, or set schedule = "everyone"',
                 key=key,
                 value=keys[key],

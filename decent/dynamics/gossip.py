@@ -19,7 +19,7 @@ from decent.errors import ConfigError
 from decent.topology import Topology
 
 MOST_CONTINUOUS = 256
-"""the most workers with continuous means: each message has a number for every worker"""
+"""the most workers with the default method: each message has a number for every worker"""
 
 
 @dataclass(frozen=True)

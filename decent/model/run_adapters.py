@@ -77,7 +77,7 @@ def merge_adapters(
 
 def _read_low_rank(layout: Layout, vector: Vector) -> dict[str, LowRankUpdate]:
     """Return the low-rank changes in a vector of parameters, by the name of their factor A."""
-    flats = dict(zip(layout.names, layout.parts(vector), strict=True))
+    flats = dict(zip(layout.names, layout.flat_views(vector), strict=True))
     shapes = dict(zip(layout.names, layout.shapes, strict=True))
 
     def factor_as_matrix(name: str) -> Tensor:  # the factors of convolutions have more dimensions
@@ -90,7 +90,7 @@ def _read_low_rank(layout: Layout, vector: Vector) -> dict[str, LowRankUpdate]:
 
 
 def _write_low_rank(layout: Layout, vector: Vector, changes: dict[str, LowRankUpdate]) -> None:
-    flats = dict(zip(layout.names, layout.parts(vector), strict=True))
+    flats = dict(zip(layout.names, layout.flat_views(vector), strict=True))
     for a, b in _factor_names(layout).items():
         flats[b][:] = changes[a].b.reshape(-1).numpy()
         flats[a][:] = changes[a].a.reshape(-1).numpy()

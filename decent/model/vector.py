@@ -90,7 +90,7 @@ class Layout:
         for values, shape in zip(torch.split(flat, self.sizes), self.shapes, strict=True):
             yield values.view(shape)
 
-    def parts(self, vector: Vector) -> Iterator[Vector]:
+    def flat_views(self, vector: Vector) -> Iterator[Vector]:
         """Yield each parameter's view [..., size] of `vector` [..., numel], in order."""
         start = 0
         for size in self.sizes:

@@ -251,7 +251,7 @@ def headline(summary: Summary) -> str:
     if topology["n"] > 1:
         workers += f" (graph: {topology['name']})"
     if summary["schedule"] == "continuous":
-        return f"{what} · {workers} · continuous means"
+        return f"{what} · {workers} · all-to-all averaging"
     how = f"{summary['dynamics']}, {summary['schedule']}"
     if summary["averaging"] in METHODS:
         how = describe_method(summary)

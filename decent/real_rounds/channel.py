@@ -11,7 +11,7 @@ from decent.simulation.rounds.channel import (
     EncodingChannel,
     Ints,
     Matrix,
-    segment_sizes,
+    span_sizes,
     weighted_mean,
 )
 from decent.simulation.rounds.encoding import RowEncoding, numpy_dtype
@@ -98,11 +98,11 @@ class RealChannel(EncodingChannel):
         return sent, received
 
     def _mean(self, rows: Tensor, shares: Tensor | None, codec: Codec) -> Tensor:
-        sizes = segment_sizes(rows.shape[1], self.n).tolist()
+        sizes = span_sizes(rows.shape[1], self.n).tolist()
         label = self._label("mean", rows.shape)
 
-        def encode(segment: Tensor) -> Array:
-            return codec.encode_request(segment.contiguous().numpy(force=True)).payload
+        def encode(span: Tensor) -> Array:
+            return codec.encode_request(span.contiguous().numpy(force=True)).payload
 
         def send_to_all(payloads: Sequence[Array], sizes: Sequence[int]) -> list[Tensor]:
             """Send each worker its payload, and return the values that each has sent."""
@@ -113,8 +113,8 @@ class RealChannel(EncodingChannel):
                 for j, size in enumerate(sizes)
             ]
 
-        segments = [encode(segment) for segment in torch.split(rows[0], sizes)]
-        collected = torch.stack(send_to_all(segments, [sizes[self.me]] * self.n))
+        spans = [encode(span) for span in torch.split(rows[0], sizes)]
+        collected = torch.stack(send_to_all(spans, [sizes[self.me]] * self.n))
         own_mean = encode(weighted_mean(collected, shares)[0])
         return torch.cat(send_to_all([own_mean] * self.n, sizes))[None]
 

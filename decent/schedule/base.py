@@ -269,15 +269,15 @@ def with_means(schedule: Schedule) -> Schedule:
     return cast(Schedule, SimpleNamespace(name=name, contacts=schedule.contacts, takes_means=True))
 
 
-def in_blocks(schedule: Schedule, view: View) -> Iterator[tuple[Times, Workers]] | None:
+def in_arrays(schedule: Schedule, view: View) -> Iterator[tuple[Times, Workers]] | None:
     """Return a schedule's exchanges in batches, as arrays of times and of peers.
 
-    Return None if the schedule has no method `blocks`, or if a subclass overrides `contacts` only.
+    Return None if the schedule lacks `contact_arrays`, or if a subclass overrides `contacts` only.
     """
     for kind in type(schedule).__mro__:
-        if "blocks" in vars(kind):
-            blocks: Iterator[tuple[Times, Workers]] | None = schedule.blocks(view)  # type: ignore[attr-defined]
-            return blocks
+        if "contact_arrays" in vars(kind):
+            arrays: Iterator[tuple[Times, Workers]] | None = schedule.contact_arrays(view)  # type: ignore[attr-defined]
+            return arrays
         if "contacts" in vars(kind):
             break
     return None

@@ -31,7 +31,7 @@ from decent.schedule.base import (
     View,
     Workers,
     get,
-    in_blocks,
+    in_arrays,
     is_own,
     takes_means,
 )
@@ -110,16 +110,16 @@ class Modulated:
                 return
             yield time, peer
 
-    def blocks(self, view: View) -> Iterator[tuple[Times, Workers]] | None:
+    def contact_arrays(self, view: View) -> Iterator[tuple[Times, Workers]] | None:
         """Return the exchanges as batches of times and peers, or None if the base schedule has no
         batches or the intensity is a function."""
         if callable(self.intensity):
             return None
         clock = self.clock(view)
-        blocks = in_blocks(cast(Schedule, self.base), view.by(clock))
-        if blocks is None:
+        arrays = in_arrays(cast(Schedule, self.base), view.by(clock))
+        if arrays is None:
             return None
-        return _batches_with_finite_times((clock.when(tau), peers) for tau, peers in blocks)
+        return _batches_with_finite_times((clock.when(tau), peers) for tau, peers in arrays)
 
     def _adaptive_contacts(
         self, view: View, clock: AdaptiveClock, contacts: Iterator[Contact]
@@ -145,10 +145,10 @@ def may_need_plan(schedule: Schedule) -> bool:
 
 
 def _batches_with_finite_times(
-    blocks: Iterator[tuple[Times, Workers]],
+    arrays: Iterator[tuple[Times, Workers]],
 ) -> Iterator[tuple[Times, Workers]]:
     """Yield batches of scheduled exchanges, stopping before the first infinite time."""
-    for times, peers in blocks:
+    for times, peers in arrays:
         count = int(np.isfinite(times).sum())
         yield times[:count], peers[:count]
         if count < len(times):

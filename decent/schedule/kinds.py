@@ -14,7 +14,7 @@ import numpy as np
 from decent.errors import ScheduleError
 from decent.schedule.base import EVERYONE, Contact, Schedule, Times, View, Workers, get, takes_means
 
-BLOCK = 32
+CONTACTS_AT_ONCE = 32
 
 
 @dataclass(frozen=True)
@@ -29,16 +29,17 @@ class Poisson:
     redistribute: bool = False
 
     def contacts(self, view: View) -> Iterator[Contact]:
-        for times, peers in self.blocks(view):
+        for times, peers in self.contact_arrays(view):
             for time, peer in zip(times.tolist(), peers.tolist(), strict=True):
                 if self.redistribute:
                     yield time, None  # wait, to see the suspended edges at that time
                     peer = view.in_place_of(peer)
                 yield time, peer
 
-    def blocks(self, view: View) -> Iterator[tuple[Times, Workers]]:
-        """Yield the times and peers of exchanges in arrays of `BLOCK`, for large simulations. Gaps
-        are exponential at the total rate, and the neighbours are drawn by their own rates."""
+    def contact_arrays(self, view: View) -> Iterator[tuple[Times, Workers]]:
+        """Yield the times and peers of exchanges in arrays of `CONTACTS_AT_ONCE`, for large
+        simulations. Gaps are exponential at the total rate, and the neighbours are drawn by their
+        own rates."""
         peers = np.array([peer for peer, rate in view.rates.items() if rate > 0], dtype=np.int64)
         total = sum(view.rates.values())
         if not total:
@@ -46,8 +47,8 @@ class Poisson:
         shares = np.cumsum([view.rates[peer] for peer in peers.tolist()]) / total
         time = 0.0
         while True:
-            times = time + np.cumsum(view.rng.exponential(1 / total, BLOCK))
-            draws = shares[-1] * view.rng.random(BLOCK)
+            times = time + np.cumsum(view.rng.exponential(1 / total, CONTACTS_AT_ONCE))
+            draws = shares[-1] * view.rng.random(CONTACTS_AT_ONCE)
             yield times, peers[np.searchsorted(shares, draws, "right")]
             time = times[-1]
 
@@ -141,8 +142,8 @@ class Continuous:
 
     def contacts(self, view: View) -> Iterator[Contact]:
         raise ScheduleError(
-            "continuous means cannot be combined with another schedule, an intensity or "
-            "an ideal simulation: they have no scheduled exchange times",
+            "all-to-all averaging cannot be combined with another schedule, an intensity or "
+            "an ideal simulation: it has no scheduled exchange times",
             remedy='use the schedule "everyone" there',
         )
 

@@ -11,7 +11,7 @@ from decent.learning.held_out import compares_models, held_out_table
 from decent.model.vector import load_vector, to_vector
 
 
-class ModelComparison:
+class SimulatedModelComparison:
     """Compares the initial model, each worker's own and the merged one, if the task can."""
 
     def __init__(self, trainers: Sequence[Trainer]) -> None:

@@ -39,7 +39,7 @@ from decent.model.vector import (
 from decent.runtime.shared.network_model import Network
 from decent.simulation.churn import ChurnReplay
 from decent.simulation.cluster import ABSENT, Cluster, step_durations
-from decent.simulation.comparison import ModelComparison
+from decent.simulation.comparison import SimulatedModelComparison
 from decent.simulation.simulated_run import RunCosts, SimulatedRun, Watch
 from decent.transport import configured
 from decent.worker import Driver, Ledger, Worker
@@ -119,7 +119,7 @@ class NetworkRun(SimulatedRun):
             self._open_journal(RunFolder(out).worker(me).metrics if out else None)
             for me in range(n)
         ]
-        self._comparison = ModelComparison(self.trainers)
+        self._comparison = SimulatedModelComparison(self.trainers)
         self.writers = [
             ResultWriter(
                 me,
@@ -224,7 +224,7 @@ class NetworkRun(SimulatedRun):
             hook = trainer.optimizer.register_step_pre_hook(
                 lambda *_: add_residual(
                     learnable_parameters(trainer.model).values(),
-                    layout.parts(vector),
+                    layout.flat_views(vector),
                     worker.slots.system.relative.residual.tolist(),
                 )
             )

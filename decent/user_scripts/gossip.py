@@ -19,7 +19,7 @@ from decent.runtime.training_process.storable import restore_random_states
 from decent.runtime.world import World
 from decent.schedule import may_need_plan
 from decent.worker.parts.positions import PeerPosition
-from decent.worker.wire.messages import Job, Part, PartStage, Slices
+from decent.worker.wire.messages import Job, Part, PartStage, TrainedItems
 
 KEPT = "attached"
 """the name under which checkpoints have what a `ScriptTraining` keeps"""
@@ -239,7 +239,7 @@ class AttachedGossip(Gossip):
                 if trains if is_late else not report.since:
                     yield worker, report.training.data, part
 
-    def trained_parts(self) -> Iterator[tuple[int, Sequence[Slices]]]:
+    def trained_parts(self) -> Iterator[tuple[int, Sequence[TrainedItems]]]:
         """Yield what each peer with the same data has last trained on, also if it is dead."""
         own = self._state.progress.announced_data_fingerprint
         for worker, (_, _, report) in self._state.progress.neighbours.items():

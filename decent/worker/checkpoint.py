@@ -34,13 +34,13 @@ import numpy as np
 
 from decent.errors import ConfigError
 from decent.worker.context import Context
-from decent.worker.slots import Array, copy_in_slices
+from decent.worker.slots import Array, copy_in_spans
 from decent.worker.wire import messages as m
 
 MAX_WAITING = 64
 """messages that may wait for a checkpoint; further ones are dropped, and the peer repeats them"""
-SHARED_PARTS = "members", "peers", "exchanges", "means", "ledger"
-"""parts about open exchanges and means, which a worker with a new epoch does not take over"""
+SHARED_COMPONENTS = "members", "peers", "exchanges", "means", "ledger"
+"""components about open exchanges and means, which a worker with a new epoch does not take over"""
 ARRAY = 1
 """MessagePack extension type of the name of an array"""
 
@@ -64,7 +64,7 @@ class CheckpointSpan(NamedTuple):
 
 @dataclass
 class CheckpointCoordinator:
-    """Decides when one worker takes a checkpoint of its `parts`, and takes it.
+    """Decides when one worker takes a checkpoint of its `components`, and takes it.
 
     A checkpoint is due after every `every` local steps; with 0, only when another worker has taken
     one. `whose` describes the worker and its model. A checkpoint with another description cannot be
@@ -73,7 +73,7 @@ class CheckpointCoordinator:
 
     context: Context
     whose: dict[str, Any]
-    parts: dict[str, CheckpointedComponent]
+    components: dict[str, CheckpointedComponent]
     every: int = 0
     since: int = 0  # index before the latest checkpoint
     wanted: int = 0  # highest index that a peer has sent
@@ -129,8 +129,8 @@ class CheckpointCoordinator:
             "since": self.since,
             "cut": context.cut,
         }
-        for name, part in self.parts.items():
-            tree[name] = part.state()
+        for name, component in self.components.items():
+            tree[name] = component.state()
         return copy(tree, context.keep_alive)
 
     def restore(self, tree: Tree, new_epoch: bool = False) -> None:
@@ -150,9 +150,9 @@ class CheckpointCoordinator:
                 remedy = "undo what was changed since the checkpoint, or start a new run"
                 raise ConfigError(message, remedy=remedy)
         tree = copy(tree)  # arrays of files are read-only, and a checkpoint may be used again
-        for name, part in self.parts.items():
-            if name in tree and not (new_epoch and name in SHARED_PARTS):
-                part.restore(tree[name])
+        for name, component in self.components.items():
+            if name in tree and not (new_epoch and name in SHARED_COMPONENTS):
+                component.restore(tree[name])
         self.context.cut = tree["cut"]
         self.since = tree["since"]
         self.step = self.context.clock.steps
@@ -180,11 +180,11 @@ def consistent_cut(spans: Mapping[int, Iterable[CheckpointSpan]]) -> dict[int, C
 def copy(tree: Tree, between: Callable[[], None] = lambda: None) -> Tree:
     """Return a deep copy of a checkpoint's nested state.
 
-    Arrays become writable, and tuples and sets become lists. `between` is called after each slice
+    Arrays become writable, and tuples and sets become lists. `between` is called after each span
     of an array.
     """
     values, arrays = pack(tree)
-    copies = {name: copy_in_slices(array, between) for name, array in arrays.items()}
+    copies = {name: copy_in_spans(array, between) for name, array in arrays.items()}
     return unpack(values, copies)
 
 

@@ -1,4 +1,4 @@
-"""What the parts of one worker share: identity, limits, outbox, counters, trace and instrument."""
+"""What a worker's components share: identity, limits, outbox, counters, trace and instrument."""
 
 import math
 from collections import Counter
@@ -70,9 +70,9 @@ class Limits:
     retry_most_s: float = 8.0
     """maximum time before a chunk is sent again, unless replies take longer"""
     merges_whole: bool = True
-    """whether the final merge after continuous means sends whole models, because that is cheap"""
+    """whether the final merge of the default method sends whole models, because that is cheap"""
     dense_from: float = 1 << 17
-    """the fewest values for which continuous means use the dense code. A smaller model would not
+    """the fewest values for which the default method uses the dense code. A smaller model would not
     repay the time that the compiled loops take to load"""
     least_pieces: int = 4
     """Such a model has about so many pieces or more, so that each arrives soon after it is read."""
@@ -80,9 +80,9 @@ class Limits:
     """the fewest values in a piece of gossip in one bit, because each takes its own messages"""
     costs: WorkCosts = field(default_factory=WorkCosts)
     effort: float = 1.0
-    """the fraction of their usual processor time that continuous means take"""
+    """the fraction of its usual processor time that the default method takes"""
     weighs_by_speed: bool = False
-    """whether the share of a worker in continuous means follows from its speed and its data"""
+    """whether the share of a worker in the default method follows from its speed and its data"""
     alone: bool = False
     """whether one worker of several may end with a merge of its own model only"""
     least_effort: float = 1.0
@@ -126,7 +126,7 @@ class Stats(Checkpointed):
     abandoned: int = 0
     means: int = 0  # over all workers, during the run
     means_due: int = 0  # how many of these the schedule has asked for
-    lr_factor: float = 1.0  # by which continuous means have last raised the learning rate
+    lr_factor: float = 1.0  # by which the default method has last raised the learning rate
     proposals: int = 0  # that they have sent to collectors
     dense_rounds: int = 0  # rounds that they have sent in the dense code
     link_bound_rounds: int = 0  # rounds in which the link was much too slow for the steps
@@ -153,9 +153,9 @@ class Stats(Checkpointed):
     relayed: list[int] = field(default_factory=list)  # peers that are connected through a relay
     relays: int = 0  # how many these are
     left_out: dict[str, int] = field(default_factory=dict)
-    """worker → the parts of means that left it out, because its change was far too large"""
+    """worker → the fragments of means that left it out, because its change was far too large"""
     suspect: dict[str, int] = field(default_factory=dict)
-    """worker → the parts in which its change was far larger than the others', but counted"""
+    """worker → the fragments in which its change was far larger than the others', but counted"""
     outdated: list[int] = field(default_factory=list)  # workers that ended too early for the merge
     weightless: list[int] = field(default_factory=list)  # all workers that the merge has left out
     members: list[tuple[float, int, int]] = field(default_factory=list)
@@ -169,7 +169,7 @@ class Stats(Checkpointed):
     skipped: Counter[str] = field(default_factory=Counter)  # reason → contacts that were skipped
     unreached: list[int] = field(default_factory=list)
     """workers that were not there for the merge, and are not known to have stopped"""
-    values_sent: int = 0  # in the pieces for which continuous means have sent an update
+    values_sent: int = 0  # in the pieces for which the default method has sent an update
     factored_values: int = 0  # those of these or of `values_mixed` that were in low-rank factors
     factor_bytes: int = 0  # for these
     compressor_error: float = 0.0  # of a user's compressor in gossip, relative to its input

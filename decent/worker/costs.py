@@ -1,4 +1,4 @@
-"""The processor time of continuous means, and the threads that a driver lends them."""
+"""The processor time of the default method, and the threads that a driver lends it."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol

@@ -1,4 +1,4 @@
-"""Decides which packets a worker accepts, when it handles them, and which of its parts does."""
+"""Decides which packets a worker accepts, when it handles them, and which component does."""
 
 from dataclasses import dataclass
 from functools import partial
@@ -23,7 +23,7 @@ USES_STATE = m.ChunkRequest, m.Reply, m.Decline, m.Mix, m.Show, m.Shown, m.Round
 
 @dataclass
 class PacketDispatcher:
-    """Passes the packets of one worker's peers to its parts."""
+    """Passes the packets of one worker's peers to its components."""
 
     context: Context
     detours: Detours

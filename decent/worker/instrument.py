@@ -14,7 +14,7 @@ Array = np.ndarray[Any, Any]
 class FullUpdate(Protocol):
     """An update with a value for every parameter of a piece."""
 
-    def part(self, start: int, stop: int, factor: float) -> Array:
+    def values_in(self, start: int, stop: int, factor: float) -> Array:
         """Return the values from `start` to `stop`, times `factor`."""
 
 

@@ -4,7 +4,7 @@ The chunks of all parcels to a peer are numbered in one sequence. They have the 
 `flow`, and wait for the worker's bandwidth. A receiver that stores too much holds its receipts
 back, which stops the sender's window, and the sender's next exchange then waits.
 
-Unlike all other parts of a worker, this one needs every peer: it fails when one is dead.
+Unlike all other components of a worker, this one needs every peer: it fails when one is dead.
 """
 
 import math
@@ -52,9 +52,9 @@ class ParcelChunk(NamedTuple):
 class Outgoing(SlidingStream):
     """The chunks for one peer that it has not confirmed."""
 
-    pieces: dict[int, ParcelChunk] = field(default_factory=dict)
+    chunks: dict[int, ParcelChunk] = field(default_factory=dict)
     count: int = 0  # of all chunks so far
-    stored: int = 0  # the cost of `pieces`
+    stored: int = 0  # the cost of `chunks`
 
 
 @dataclass
@@ -68,10 +68,10 @@ class Incoming:
     stored: int = 0  # the cost of all of these
     unconfirmed: dict[int, float] = field(default_factory=dict)  # chunk → its `asked_s`
 
-    def add(self, chunk: int, piece: ParcelChunk) -> None:
+    def add(self, chunk: int, parcel_chunk: ParcelChunk) -> None:
         """Store a new chunk, and put together the parcels that it completes."""
-        self.early[chunk] = piece
-        self.stored += piece.cost
+        self.early[chunk] = parcel_chunk
+        self.stored += parcel_chunk.cost
         while self.count in self.early:
             self.begun.append(self.early.pop(self.count))
             self.count += 1
@@ -81,9 +81,9 @@ class Incoming:
 
     def take(self) -> bytes:
         """Remove the oldest parcel, and return its content."""
-        pieces = self.complete.popleft()
-        self.stored -= sum(piece.cost for piece in pieces)
-        return b"".join(piece.payload[: piece.rest].data for piece in pieces)
+        chunks = self.complete.popleft()
+        self.stored -= sum(parcel_chunk.cost for parcel_chunk in chunks)
+        return b"".join(parcel_chunk.payload[: parcel_chunk.rest].data for parcel_chunk in chunks)
 
 
 class Parcels:
@@ -181,20 +181,20 @@ class Parcels:
         if peer.id not in self._outgoing:
             self._outgoing[peer.id] = Outgoing(self._context, peer.round_trip, peer.window)
         stream = self._outgoing[peer.id]
-        if not stream.pieces:
+        if not stream.chunks:
             stream.window.begin()
         values = np.frombuffer(content or b"\0", np.uint8)  # a payload cannot be empty
         for start in range(0, values.size, self._chunk_bytes):
             payload = values[start : start + self._chunk_bytes]
-            piece = ParcelChunk(self._label, len(content) - start, payload)
-            stream.pieces[stream.count] = piece
+            parcel_chunk = ParcelChunk(self._label, len(content) - start, payload)
+            stream.chunks[stream.count] = parcel_chunk
             stream.queue.append(stream.count)
             stream.count += 1
-            stream.stored += piece.cost
+            stream.stored += parcel_chunk.cost
         self._context.stats.models_sent += len(content) / self._model_bytes
 
     def _send_chunk(self, peer: int, chunk: int) -> None:
-        label, rest, payload = self._outgoing[peer].pieces[chunk]
+        label, rest, payload = self._outgoing[peer].chunks[chunk]
         self._context.send(
             peer,
             m.Parcel,
@@ -209,14 +209,14 @@ class Parcels:
         stream = self._outgoing.get(receipt.src)
         if stream is None or stream.on_reply(receipt.chunk, receipt.asked_s) is None:
             return
-        piece = stream.pieces.pop(receipt.chunk)
-        stream.stored -= piece.cost
-        if piece.is_last:
+        parcel_chunk = stream.chunks.pop(receipt.chunk)
+        stream.stored -= parcel_chunk.cost
+        if parcel_chunk.is_last:
             self._context.count_exchange(receipt.src)
 
     # the receiver
 
-    def _on_chunk(self, message: m.Parcel, piece: ParcelChunk) -> None:
+    def _on_chunk(self, message: m.Parcel, parcel_chunk: ParcelChunk) -> None:
         incoming = self._incoming.setdefault(message.src, Incoming())
         window = self._context.limits.window
         if message.chunk >= incoming.count + window or len(incoming.unconfirmed) >= window:
@@ -224,7 +224,7 @@ class Parcels:
         if message.chunk < incoming.count or message.chunk in incoming.early:
             self._context.stats.duplicates += 1
         else:
-            incoming.add(message.chunk, piece)
+            incoming.add(message.chunk, parcel_chunk)
         incoming.unconfirmed[message.chunk] = message.asked_s
         self._confirm(message.src)
 

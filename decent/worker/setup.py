@@ -35,11 +35,11 @@ class RunSettings:
     """whether the momentum follows the achieved rates; if not, it uses the nominal ones, as in the
     papers"""
     lr_power: float = 0.0
-    """how far continuous means may raise the step size (see `learning.scaled_rates`)"""
+    """how far the default method may raise the step size (see `learning.scaled_rates`)"""
     detects_drift: bool = False
-    """whether continuous means may begin to correct drift by themselves"""
+    """whether the default method may begin to correct drift by itself"""
     first_step: int = 0
-    """the step of the initial parameters. Continuous means begin with those of the highest step"""
+    """the step of the initial parameters. The default method takes those of the highest step"""
     merges_at_rest: bool = False
     """whether the drift reaches its limit before the final merge"""
     checkpoint_every: int = 0
@@ -81,7 +81,7 @@ class Driver:
 
 
 def make_context(me: int, settings: RunSettings, driver: Driver) -> Context:
-    """Return what the parts of worker `me` share."""
+    """Return what the components of worker `me` share."""
     return Context(
         me,
         settings.run,

@@ -28,29 +28,29 @@ DenseChange = Sequence[tuple[DenseUpdate, float]]
 
 SAFE_SCALE = 1e-3
 """coefficients from this to its inverse may scale a difference without overflow in float32"""
-BLOCK = 1 << 16
+TILE = 1 << 16
 """values that go through several operations at once, so that they stay in the processor's cache"""
 SMALL = 1.0
 """the largest root mean square of a difference that may have to be subtracted again"""
-SLICE = 1 << 20
+MAX_SPAN = 1 << 20
 """values of a long vector that are processed at once"""
 
 
-def copy_in_slices(array: Array, between: Callable[[], None], out: Array | None = None) -> Array:
-    """Return a copy of `array`, in `out` if it is given. Call `between` after each slice."""
+def copy_in_spans(array: Array, between: Callable[[], None], out: Array | None = None) -> Array:
+    """Return a copy of `array`, in `out` if it is given. Call `between` after each span."""
     if out is None:
         out = np.empty(array.shape, array.dtype)
     source = array.reshape(-1)
     target = out.reshape(-1)
-    for start in range(0, source.size, SLICE):
-        target[start : start + SLICE] = source[start : start + SLICE]
+    for start in range(0, source.size, MAX_SPAN):
+        target[start : start + MAX_SPAN] = source[start : start + MAX_SPAN]
         between()
     return out
 
 
-def _blocks(size: int) -> Iterator[slice]:
-    """Yield slices that split a vector of length `size` into cache-sized blocks."""
-    return (slice(start, min(start + BLOCK, size)) for start in range(0, size, BLOCK))
+def _tiles(size: int) -> Iterator[slice]:
+    """Yield slices that split a vector of length `size` into cache-sized tiles."""
+    return (slice(start, min(start + TILE, size)) for start in range(0, size, TILE))
 
 
 class Slots:
@@ -181,15 +181,15 @@ class Slots:
         difference: Array,
         mix: Array,
         sign: float = 1.0,
-        compute: Callable[[slice], object] = lambda block: None,
+        compute: Callable[[slice], object] = lambda tile: None,
     ) -> float | None:
         """Add `mix[s]·sign·difference` to each state vector s of `chunk`; return ‖difference‖².
 
-        `mix` refers to the original basis. The chunk is processed block by block, so that its
-        values come from memory once. `compute(block)` may write each block of the difference just
+        `mix` refers to the original basis. The chunk is processed tile by tile, so that its
+        values come from memory once. `compute(tile)` may write each tile of the difference just
         before it is used.
 
-        If `compute` raises an error, the blocks before are subtracted again, so nothing has changed
+        If `compute` raises an error, the tiles before are subtracted again, so nothing has changed
         except by rounding. The same happens, and None is returned, if the result would not be
         finite. A large difference would round the values away, so it is added only when all of it
         is known.
@@ -203,17 +203,17 @@ class Slots:
         added = 0  # values
         try:
             with np.errstate(over="ignore", invalid="ignore"):
-                for block in _blocks(difference.size):
-                    compute(block)
-                    part = difference[block]
-                    squared += float(np.dot(part, part))
+                for tile in _tiles(difference.size):
+                    compute(tile)
+                    values = difference[tile]
+                    squared += float(np.dot(values, values))
                     if not math.sqrt(squared) < max_size:
                         return None
-                    if squared <= SMALL**2 * block.stop or block.stop == difference.size:
+                    if squared <= SMALL**2 * tile.stop or tile.stop == difference.size:
                         self.before_change(chunk, True)
-                        known = slice(added, block.stop)
+                        known = slice(added, tile.stop)
                         multiples.add(sign, difference[known], rows[:, known])
-                        added = block.stop
+                        added = tile.stop
         finally:
             if 0 < added < difference.size:
                 multiples.add(-sign, difference[:added], rows[:, :added])
@@ -245,10 +245,10 @@ class Slots:
         self.instrument.on_mix(chunk, difference, size, of_mean)
         self.before_change(chunk, True)
         weights = outer.astype(rows.dtype)
-        for part in _blocks(len(mean)):
-            rows[0, part] = mean[part]
-            rows[:, part] = weights @ rows[:, part]
-            rows[0, part] += steps[part]
+        for tile in _tiles(len(mean)):
+            rows[0, tile] = mean[tile]
+            rows[:, tile] = weights @ rows[:, tile]
+            rows[0, tile] += steps[tile]
         self._resting[chunk] = False
         return size * size
 
@@ -282,9 +282,9 @@ class Slots:
 
         There must be no other slot.
         """
-        for chunk, part in self.group_by_chunk(positions) if positions.size else ():
-            self.before_sparse_change(chunk, positions[part])
-            self.instrument.on_sparse(chunk, positions[part], values[part])
+        for chunk, where in self.group_by_chunk(positions) if positions.size else ():
+            self.before_sparse_change(chunk, positions[where])
+            self.instrument.on_sparse(chunk, positions[where], values[where])
         self.array[0][positions] += values
 
     def group_by_chunk(self, positions: Array) -> Iterator[tuple[int, slice]]:

@@ -1,4 +1,4 @@
-"""The base of the parts of a worker whose fields are stored in its checkpoints."""
+"""The base of the components of a worker whose fields are stored in its checkpoints."""
 
 from collections.abc import Mapping
 from typing import Any, ClassVar

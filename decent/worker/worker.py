@@ -29,7 +29,7 @@ from decent.worker.lockstep import Lockstep
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.memos import Memos
 from decent.worker.methods import make_method
-from decent.worker.methods.base import AveragingMethod, WorkerParts
+from decent.worker.methods.base import AveragingMethod, WorkerComponents
 from decent.worker.methods.mixing_meter import MixingMeter
 from decent.worker.pace import AdaptiveMomentum, RateMeter, check_system
 from decent.worker.pairs.exchanges import PairExchanges
@@ -49,11 +49,11 @@ from decent.worker.wire import messages as m
 
 
 def _make_membership(method: AveragingMethod) -> Membership:
-    """Create the parts that greet and watch the peers, whose `identity` has to be the same."""
-    parts = method.parts
-    settings = parts.settings
+    """Create the components that greet and watch the peers, whose `identity` has to be the same."""
+    components = method.components
+    settings = components.settings
     identity = {
-        "workers in the run": parts.topology.n,
+        "workers in the run": components.topology.n,
         "parameters in the model": method.slots.values,
         "number format": method.slots.array.dtype.str,
         "values in a chunk": method.slots.chunk,
@@ -62,17 +62,19 @@ def _make_membership(method: AveragingMethod) -> Membership:
         **method.identity,
     }
     overlay = None
-    if parts.peers.members is not None:
+    if components.peers.members is not None:
         identity["graph"] = "healing" if settings.heals else "named"
         overlay = Overlay(
-            parts.context,
-            parts.graph,
-            parts.peers,
+            components.context,
+            components.graph,
+            components.peers,
             method.events,
-            parts.progress,
+            components.progress,
             settings.shares_progress,
         )
-    return Membership(parts.context, identity, parts.peers, method.events, parts.progress, overlay)
+    return Membership(
+        components.context, identity, components.peers, method.events, components.progress, overlay
+    )
 
 
 class Worker:
@@ -124,7 +126,7 @@ class Worker:
         self.wait = StepWait(context, peers, progress)
         if sites:
             self.wait = Lockstep(context, peers, progress, sites)
-        parts = WorkerParts(
+        components = WorkerComponents(
             context,
             topology,
             graph,
@@ -137,7 +139,7 @@ class Worker:
             self.wait,
             self._continue_at,
         )
-        self.method = method = make_method(parts)
+        self.method = method = make_method(components)
         self.exchanges = method.exchanges
         self.means = method.means
         self.reductions = method.reductions
@@ -166,7 +168,7 @@ class Worker:
 
     def _make_checkpoints(self, settings: RunSettings, driver: Driver) -> CheckpointCoordinator:
         context = self.context
-        parts: dict[str, CheckpointedComponent | None] = {
+        components: dict[str, CheckpointedComponent | None] = {
             "clock": context.clock,
             "slots": self.slots,
             "agenda": self.contacts.agenda,
@@ -189,7 +191,7 @@ class Worker:
         }
         if not settings.heals:
             whose["neighbours"] = sorted(self.contacts.first_neighbours)
-        present = {name: part for name, part in parts.items() if part is not None}
+        present = {name: each for name, each in components.items() if each is not None}
         return CheckpointCoordinator(context, whose, present, settings.checkpoint_every)
 
     def _make_staleness(self, settings: RunSettings) -> Staleness:

@@ -47,5 +47,5 @@ def train_classifier(data: Data, epochs: int, seed: int) -> nn.Sequential:
 @torch.no_grad()
 def _accuracy(model: nn.Module, data: Data) -> float:
     assert data.labels is not None
-    classes = torch.cat([model(part).argmax(1) for part in data.chunks()])
+    classes = torch.cat([model(part).argmax(1) for part in data.statistics_batches()])
     return float((classes == data.labels).double().mean())

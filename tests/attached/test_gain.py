@@ -54,7 +54,7 @@ def reported_to_true(
     now_s = 0.0
     alone_s = test_s
     for step, batch in enumerate(tokens):
-        part = batch[chooser.slice_at(step).to_indices(BATCH)]
+        part = batch[chooser.bounds_at(step).to_indices(BATCH)]
         waited_s = 0.2 * random.integers(2)
         took_s = step_s(step, part) + waited_s
         grew_s = 0.0

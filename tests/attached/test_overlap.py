@@ -80,7 +80,7 @@ def test_a_part_takes_as_long_as_without_decent_and_the_gain_is_true(
         chooser.divide(PartSizes.of_samples(64, 1, workers), 0.0, among=workers)
         for step in range(STEPS):
             began_s = card.now_s
-            share = chooser.slice_at(step).share
+            share = chooser.bounds_at(step).share
             card.step(share)
             _, is_own = steps.end_step(card, share, began_s, must_wait=False)
             begins_pass = (step + 2) % EPOCH == 0

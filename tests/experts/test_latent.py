@@ -70,7 +70,7 @@ def test_memory_mapped_data_gives_the_same_latents(tmp_path: Path) -> None:
 def test_large_samples_are_encoded_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     whole = latent.fit_latent_space("pca:5", DIGITS)
     monkeypatch.setattr(sources, "MAX_BATCH_VALUES", 100 * 64)
-    assert [len(batch) for batch in DIGITS.chunks()] == [100] * 14
+    assert [len(batch) for batch in DIGITS.statistics_batches()] == [100] * 14
     torch.testing.assert_close(latent.fit_latent_space("pca:5", DIGITS).basis, whole.basis)
 
 

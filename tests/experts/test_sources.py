@@ -86,7 +86,7 @@ def test_bytes_become_images_from_minus_1_to_1() -> None:
 def test_chunks_are_the_rows_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sources, "MAX_BATCH_ROWS", 20)
     data = Data(X)
-    parts = list(data.chunks())
+    parts = list(data.statistics_batches())
     assert [len(part) for part in parts] == [20, 20, 10]
     assert torch.equal(torch.cat(parts), data.rows(slice(None)))
 
@@ -161,7 +161,7 @@ def test_values_that_are_not_finite_are_refused() -> None:
     x = X.copy()
     x[7, 0, 0] = np.nan
     with pytest.raises(TaskError, match="NaN"):
-        list(Data(x).chunks())
+        list(Data(x).statistics_batches())
 
 
 def test_unreadable_files_are_refused(tmp_path: Path) -> None:

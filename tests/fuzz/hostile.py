@@ -148,7 +148,7 @@ class Liar:
     def _continuous(self, kind: type[m.Message]) -> Packet:
         """Return a packet of continuous means, most of whose fields fit the victim's state."""
         choice = self.random.choice
-        n = self.victim.method.parts.topology.n
+        n = self.victim.method.components.topology.n
         means = self.victim.means
         mark = m.Mark(1, 0, (0,) * n, (0,) * n)
         if isinstance(means, ContinuousMeans):
@@ -313,7 +313,7 @@ class Liar:
     def dead(self) -> tuple[int, ...]:
         """Return any set of dead workers. From a worker of the run, it must not have the receivers,
         which would believe it."""
-        n = self.victim.method.parts.topology.n
+        n = self.victim.method.components.topology.n
         some = [each for each in range(n) if self.random.random() < 0.2]
         unknown = UNKNOWN[: self.random.choice([0] * 20 + [1, 1, len(UNKNOWN)])]
         believed = self.src < n and self.src != self.victim.me
@@ -350,7 +350,7 @@ class Liar:
 
     def slow(self) -> Any:
         """Return any edges, also of workers that do not exist, or none."""
-        ends = [*range(self.victim.method.parts.topology.n), *HUGE]
+        ends = [*range(self.victim.method.components.topology.n), *HUGE]
         count = self.random.choice([0, 0, 1, 3, m.MAX_REPORTS])
         return tuple(tuple(self.random.choices(ends, k=2)) for _ in range(count)) or UNSET
 

@@ -71,7 +71,7 @@ PACKETS = [
     Packet(m.Ready(1, 0, 7, 0, (2, 300))),
     Packet(m.Begin(1, 0, 7, 0, ())),
     Packet(m.Partial(1, 0, 7, 0, (3,), 5, 1.5, 1.0), VALUES),
-    Packet(m.Result(1, 0, 7, 0, (), 5, 1.5, (2,), 1.0), VALUES),
+    Packet(m.Averaged(1, 0, 7, 0, (), 5, 1.5, (2,), 1.0), VALUES),
     Packet(m.Taken(1, 0, 7, 0, (), 5, 1.5)),
     Packet(m.Fetch(1, 0, 7, 0, ())),
     Packet(m.Held(1, 0, 7, 0, (), (2, 300))),

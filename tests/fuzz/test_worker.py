@@ -67,7 +67,7 @@ def run(topology: Any, **options: Any) -> Cluster:
 
 def bounded(worker: Worker) -> None:
     """Check that what the worker stores about its peers is bounded."""
-    n, chunks = worker.method.parts.topology.n, worker.slots.chunks
+    n, chunks = worker.method.components.topology.n, worker.slots.chunks
     reductions, exchanges = worker.reductions, worker.exchanges
     assert len(exchanges.open) <= worker.context.limits.max_open
     agreed = exchanges.mixing._agreed

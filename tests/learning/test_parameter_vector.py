@@ -66,7 +66,7 @@ def test_bound_model_and_vector_are_one(model: nn.Module) -> None:
     vector[:] = np.arange(layout.numel)
     values = [p.detach().numpy().ravel() for p in model.parameters()]
     np.testing.assert_array_equal(np.concatenate(values), vector)
-    parts = layout.parts(vector)
+    parts = layout.flat_views(vector)
     for k, (parameter, part) in enumerate(zip(model.parameters(), parts, strict=True)):
         parameter.data.fill_(-k)
         assert part.size == parameter.numel()

@@ -152,7 +152,7 @@ def test_no_change_is_lost_on_the_way(
         np.testing.assert_allclose(vector, expected, atol=8 * eps * (1 + len(acts)))
         rounded = torch.cat([
             torch.from_numpy(part).to(each.dtype).to(torch.float64)
-            for part, each in zip(sync.layout.parts(vector), model.parameters(), strict=True)
+            for part, each in zip(sync.layout.flat_views(vector), model.parameters(), strict=True)
         ])  # fmt: skip
         np.testing.assert_array_equal(to_vector(model), rounded.numpy().astype(vector.dtype))
 

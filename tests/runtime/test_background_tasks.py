@@ -21,7 +21,7 @@ from decent.worker import (
     UniformClock,
     Worker,
 )
-from decent.worker.slots import SLICE
+from decent.worker.slots import MAX_SPAN
 from decent.worker.wire import messages as m
 
 RING = family("ring", 6)
@@ -110,7 +110,7 @@ def test_other_packets_are_deferred_up_to_a_limit() -> None:
 
 
 def test_a_checkpoint_copied_in_slices_is_consistent() -> None:
-    worker = acquainted(3 * SLICE + 5)
+    worker = acquainted(3 * MAX_SPAN + 5)
     worker.slots.array[:] = np.arange(worker.slots.array.size).reshape(worker.slots.array.shape)
     _, sent = keep_alive(worker, [BEAT], 1.0)
     tree = worker.checkpoint(0.0)

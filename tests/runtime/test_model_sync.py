@@ -122,7 +122,7 @@ def test_no_change_is_lost(
     np.testing.assert_allclose(vector, expected, atol=32 * eps * (1 + len(acts)))
     rounded = [
         torch.from_numpy(part).to(each.dtype).to(torch.float64)
-        for part, each in zip(sync.layout.parts(vector), model.parameters(), strict=True)
+        for part, each in zip(sync.layout.flat_views(vector), model.parameters(), strict=True)
     ]
     there = to_vector(model).astype(np.float64)
     np.testing.assert_array_equal(there, torch.cat(rounded).numpy())

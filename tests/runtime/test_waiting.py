@@ -99,7 +99,7 @@ def test_a_long_wait_is_explained(
     ],
 )
 def test_a_long_wait_for_the_communicator_is_explained(
-    kind: type[answers.Answer],
+    kind: type[answers.CommunicatorAnswer],
     awaited: str,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,

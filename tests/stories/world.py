@@ -302,11 +302,11 @@ class World:
                 model = worker.slots.array[0] if life.result is None else life.result
                 if self.story.method == "all" and life.result is None:  # without unsent changes
                     model = np.concatenate(
-                        [values for _, values in worker.method.mean_model.pieces()]
+                        [values for _, values in worker.method.mean_model.spans()]
                     )
                 held = float(model.mean(dtype=float)) / STEP
-                # While the default catches up, `held` includes changes that it has yet to send.
-                if not (self.story.method == "all" and worker.means.replica.catches_up):
+                # While the default recovers, `held` includes changes that it has yet to send.
+                if not (self.story.method == "all" and worker.means.replica.is_recovering):
                     life.peak = min(max(life.peak, held), self.planned)
                 is_reading = self.story.method == "all" and not worker.means.replica.complete
                 if is_reading and life.was_away:

@@ -95,7 +95,7 @@ class Run:
                 self._exchange(me)
             if chooser.is_too_late:
                 break
-            own = chooser.slice_at(step)
+            own = chooser.bounds_at(step)
             samples = range(self.batch)[own.to_indices(self.batch)]
             assert len(samples) <= (machine.most or self.batch), "out of memory"
             took_s = machine.step_s(len(samples) / self.batch)

@@ -86,14 +86,14 @@ class Scripts:
         ):
             yield POLL_S
         self._exchange(worker, chooser)
-        chooser.divide(PartSizes.of_samples(batch, 1, worker.method.parts.topology.n), c.now_s)
+        chooser.divide(PartSizes.of_samples(batch, 1, worker.method.components.topology.n), c.now_s)
         for step in range(steps):
             self._exchange(worker, chooser, tells=chooser.share_at(step) > 0)
             while chooser.must_wait(c.now_s):
                 yield max(POLL_S, whole_s / 30)
                 self._exchange(worker, chooser, tells=False)
             chooser._trial = range(0)  # a whole batch that is only timed would overlap all parts
-            own = chooser.slice_at(step)
+            own = chooser.bounds_at(step)
             took_s = fixed_s + whole_s * own.share if own.share else 0.0
             if own.share:
                 self.times_s[step].append(c.now_s)

@@ -97,7 +97,9 @@ def test_any_payload_is_refused_or_stays_inside_its_target(
     np.testing.assert_array_equal(earlier, np.pad(floats, 300))
     start = data.draw(st.integers(0, size - 1))
     length = data.draw(st.integers(1, 2 * size))
-    np.testing.assert_array_equal(vector.part(start, start + length, 1), floats[start:][:length])
+    np.testing.assert_array_equal(
+        vector.values_in(start, start + length, 1), floats[start:][:length]
+    )
     np.testing.assert_array_equal(vector.sample(start, length, 1), floats[start::length])
 
 

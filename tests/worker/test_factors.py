@@ -55,8 +55,10 @@ def round_trip(
     encoded = (encoder or factors.FactorEncoder(blocks)).encode(matrix.ravel(), bits, RESOLUTION)
     assert encoded is not None
     payload, own, removed = encoded
-    sent = factors.decode(payload, blocks).part(0, matrix.size, RESOLUTION).reshape(matrix.shape)
-    assert np.array_equal(own.part(0, matrix.size, RESOLUTION), sent.ravel())
+    sent = (
+        factors.decode(payload, blocks).values_in(0, matrix.size, RESOLUTION).reshape(matrix.shape)
+    )
+    assert np.array_equal(own.values_in(0, matrix.size, RESOLUTION), sent.ravel())
     squared = float(np.sum(matrix.astype(float) ** 2))
     assert removed == pytest.approx(carried(matrix, sent) * squared, rel=0.01, abs=1e-12)
     return sent, payload.size
@@ -194,8 +196,8 @@ def test_every_accepted_product_is_that_of_exact_integers(
         vector = factors.decode(payload_of(rank, scale, integers), [Block(0, 30, 50)])
         expected = np.rint(product.astype(np.float32) * np.float32(scale)).ravel()
         assert np.array_equal(product.astype(np.float32), product)
-        assert np.array_equal(vector.part(0, 1500, 1), expected)
-        assert np.array_equal(vector.part(77, 333, 1), expected[77:333])
+        assert np.array_equal(vector.values_in(0, 1500, 1), expected)
+        assert np.array_equal(vector.values_in(77, 333, 1), expected[77:333])
         assert np.abs(expected).max() <= vector.largest
         return
     assert rank * largest**3 >= factors.EXACT
@@ -213,7 +215,7 @@ def test_sums_samples_and_parts_agree(shapes: list[tuple[int, ...]], data: st.Da
         assert encoded is not None
         vectors.append(encoded[1])
     one, other = vectors
-    values, others = (each.part(0, size, 1) for each in vectors)
+    values, others = (each.values_in(0, size, 1) for each in vectors)
     start, stride = data.draw(st.integers(0, size - 1)), data.draw(st.integers(1, 50))
     np.testing.assert_allclose(one.sample(start, stride, 1), values[start::stride], atol=1)
     integers = np.zeros(size, data.draw(st.sampled_from([np.int32, np.int64])))
@@ -237,7 +239,7 @@ def test_threads_find_and_add_the_same_factors(threads: int, shape: tuple[int, i
         assert together is not None
         together[1].add_to(integers, run=run)
     assert together[2] == pytest.approx(alone[2], rel=1e-2)
-    assert np.array_equal(integers, together[1].part(0, values.size, 1))
+    assert np.array_equal(integers, together[1].values_in(0, values.size, 1))
 
 
 def test_an_encoder_finds_a_change_that_its_earlier_directions_hide() -> None:
@@ -262,7 +264,7 @@ def test_a_damaged_payload_is_refused_or_finite(data: st.DataObject) -> None:
         damaged[at : at + 1] = [byte]
     with suppress(ProtocolError):
         vector = factors.decode(np.frombuffer(bytes(damaged), np.uint8), blocks)
-        assert np.abs(vector.part(0, 630, 1)).max() <= vector.largest < 2**62
+        assert np.abs(vector.values_in(0, 630, 1)).max() <= vector.largest < 2**62
 
 
 # workers

@@ -114,7 +114,7 @@ def walk_to_the_merge(
     arrivals = c.network.arrivals
 
     def count(packet: Packet, now_s: float) -> Any:
-        if isinstance(packet.message, m.Partial | m.Result) and packet.message.round == 0:
+        if isinstance(packet.message, m.Partial | m.Averaged) and packet.message.round == 0:
             sent[packet.key] = packet.nbytes
         return arrivals(packet, now_s)
 

@@ -149,7 +149,7 @@ def test_no_report_gives_an_empty_batch(heard: list[dict[int, PeerPosition]]) ->
     for step, peers in enumerate(heard):
         chooser.hear(peers, step)
         chooser.must_wait(step)
-        part = range(16)[chooser.slice_at(step).to_indices(16)]
+        part = range(16)[chooser.bounds_at(step).to_indices(16)]
         assert part
         assert 0 <= chooser.report().share <= 1
         chooser.on_step(TimedStep(len(part) / 16, 0.1), step)

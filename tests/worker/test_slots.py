@@ -12,7 +12,7 @@ from hypothesis.extra.numpy import arrays
 from decent.dynamics import Acid, Array, Dadao, PlainGossip, System
 from decent.errors import ModelError
 from decent.testing import systems
-from decent.worker.slots import BLOCK, Slots
+from decent.worker.slots import TILE, Slots
 
 from .common import examples
 
@@ -179,7 +179,7 @@ def test_a_long_chunk_is_mixed_completely_or_not_at_all(
     method: PlainGossip | Acid | Dadao, bad_block: int | None, fault: str, scale: float
 ) -> None:
     system = method.system(2.0, 1.0)
-    size = 2 * BLOCK + 5
+    size = 2 * TILE + 5
     random = np.random.default_rng(0)
     state = random.normal(size=(len(system.slots), size))
     source = scale * random.normal(size=size)
@@ -188,7 +188,7 @@ def test_a_long_chunk_is_mixed_completely_or_not_at_all(
 
     def compute(block: slice) -> None:
         difference[block] = source[block]
-        if block.start // BLOCK == bad_block:
+        if block.start // TILE == bad_block:
             if fault == "error":
                 raise LookupError
             difference[block][-1] = np.nan

@@ -92,7 +92,7 @@ def test_a_script_gets_a_mean_if_much_is_unsent_and_that_is_the_merge() -> None:
     c.workers[1].meet(c.now_s)
     c.run(c.now_s + 4 * STEPS * STEP_S)
     assert [each.method.mean_model.step for each in c.workers.values()] == [STEPS] * 3
-    saved = np.concatenate([values for _, values in c.workers[0].method.mean_model.pieces()])
+    saved = np.concatenate([values for _, values in c.workers[0].method.mean_model.spans()])
     direction = mean_walk(3) - START
     assert np.dot(saved - START, direction) / np.dot(direction, direction) > 0.97
     sent = c.workers[0].context.stats.bytes_sent

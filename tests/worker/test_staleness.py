@@ -112,7 +112,7 @@ def test_survivors_meet_with_the_same_updates_of_a_worker_that_has_died() -> Non
     for worker in reversed(survivors):
         c.run(50.0, until=lambda _, worker=worker: worker.method.mean_model.step == 2)
         assert worker.method.mean_model.step == 2
-        models.append(np.concatenate([values for _, values in worker.method.mean_model.pieces()]))
+        models.append(np.concatenate([values for _, values in worker.method.mean_model.spans()]))
     np.testing.assert_array_equal(*models)
 
 

@@ -18,7 +18,7 @@ from decent.experts.data.decoding import ImageFile, Tell, ignore_message, standa
 
 ZIP = ".zip"
 TAR = (".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")
-BLOCK = 512
+TAR_BLOCK_BYTES = 512
 """bytes of a block of a tar file"""
 
 
@@ -94,5 +94,7 @@ def _archive_files(shard: Path) -> Iterator[tuple[str, Callable[[], bytes]]]:
                 yield f"{shard.name}/{standard_path(member.name)}", file.read
         assert tar.fileobj is not None
         tar.fileobj.seek(tar.offset)
-        if len(tar.fileobj.read(BLOCK)) < BLOCK:  # tarfile takes a cut file for a complete one
+        if (
+            len(tar.fileobj.read(TAR_BLOCK_BYTES)) < TAR_BLOCK_BYTES
+        ):  # tarfile takes a cut file for a complete one
             raise ValueError("unexpected end of data")

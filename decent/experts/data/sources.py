@@ -135,7 +135,7 @@ class Data:
             return np.arange(len(self))
         return np.sort(stream(0, "some").choice(len(self), count, replace=False))
 
-    def chunks(self) -> Iterator[Tensor]:
+    def statistics_batches(self) -> Iterator[Tensor]:
         """Yield the samples that statistics are computed from, in float32 batches [m, *S]."""
         for start in range(0, len(self.statistics_indices), self.batch_size):
             yield self.rows(self.statistics_indices[start : start + self.batch_size])

@@ -128,10 +128,10 @@ def fit_latent_space(text: str, x: Data | Tensor) -> Latent:
         )
     made = Latent(data.shape, size=size)
     if size is None:
-        squares = sum(float(batch.double().square().sum()) for batch in data.chunks())
+        squares = sum(float(batch.double().square().sum()) for batch in data.statistics_batches())
         mean_square = squares / (count * math.prod(data.shape))
     else:
-        sums = (batch.flatten(1).double().sum(0) for batch in data.chunks())
+        sums = (batch.flatten(1).double().sum(0) for batch in data.statistics_batches())
         mean: Matrix = reduce(torch.add, sums).numpy() / count
         values, vectors = _leading_eigenvectors(data, mean, size)
         made.mean.copy_(torch.from_numpy(mean))
@@ -199,7 +199,7 @@ def _leading_eigenvectors(data: Data, mean: Matrix, size: int) -> tuple[Matrix, 
 def _covariance(data: Data, mean: Matrix, basis: Matrix | None = None) -> Matrix:
     """Return the covariance C [D, D], or C·basis [D, w]."""
     image: Matrix = np.zeros((len(mean), len(mean) if basis is None else basis.shape[1]))
-    for batch in data.chunks():
+    for batch in data.statistics_batches():
         centred = batch.flatten(1).double().numpy() - mean
         image += centred.T @ (centred if basis is None else centred @ basis)
     return image / len(data.statistics_indices)

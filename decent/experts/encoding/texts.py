@@ -42,8 +42,8 @@ PRETRAINED = "transformers:"
 PIPELINE = "diffusers:"
 INDEX = "model_index.json"
 """the file that lists the parts of a pipeline"""
-PARTS = ("text_encoder", "tokenizer")
-"""how the names of the parts begin that encode texts"""
+TEXT_COMPONENTS = ("text_encoder", "tokenizer")
+"""how the names of the components begin that encode texts"""
 PICKLED = (".bin", ".pt", ".pth", ".ckpt")
 Index = dict[str, Any]
 """the parts of a pipeline, each with its library and class"""
@@ -127,7 +127,7 @@ def _refuse_custom_code(folder: Path, index: dict[str, Any]) -> None:
     files = [
         folder / name / f"{value[0]}.py"
         for name, value in index.items()
-        if name.startswith(PARTS) and isinstance(value, list)
+        if name.startswith(TEXT_COMPONENTS) and isinstance(value, list)
     ]
     if isinstance(index.get("_class_name"), list) or any(file.exists() for file in files):
         raise ValueError("this pipeline needs custom code, which decent does not run")
@@ -153,7 +153,7 @@ class PipelineEncoder(Encoder):
             self.index = {
                 name: value
                 for name, value in parts.items()
-                if name.startswith(PARTS) and value[0] is not None
+                if name.startswith(TEXT_COMPONENTS) and value[0] is not None
             }
             self.others = sorted(parts.keys() - self.index.keys())
             others = dict.fromkeys(self.others)

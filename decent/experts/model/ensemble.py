@@ -31,7 +31,7 @@ from decent.experts.model.flow import Model, broadcast_times
 from decent.experts.model.strategy import START, Strategy, Trajectories, probabilities
 from decent.model.devices import most_precise_dtype
 
-Answer = tuple[Tensor, Tensor]
+Prediction = tuple[Tensor, Tensor]
 """the rows [M] that an expert was asked for, and their velocities [M, *S]"""
 
 
@@ -232,12 +232,12 @@ class Ensemble(nn.Module):
 
     def _ask_experts(
         self, x: Tensor, t: Tensor, condition: Tensor | None, weights: Tensor
-    ) -> tuple[dict[int, Answer], dict[int, ExpertLost]]:
+    ) -> tuple[dict[int, Prediction], dict[int, ExpertLost]]:
         """Run each expert on the samples routed to it. Return outputs and unreachable experts."""
         experts, rows = weights.mT.nonzero().unbind(1)  # sorted by expert
         parts = rows.split_with_sizes(experts.bincount(minlength=len(self.experts)).tolist())
         calls = {}
-        answers = dict[int, Answer]()
+        answers = dict[int, Prediction]()
         lost = dict[int, ExpertLost]()
         for k, own in enumerate(parts):
             if len(own):
@@ -273,7 +273,7 @@ def find_ensemble(model: Model) -> Ensemble | None:
     return next((each for each in modules if isinstance(each, Ensemble)), None)
 
 
-def _weighted_sum(x: Tensor, weights: Tensor, answers: dict[int, Answer]) -> Tensor:
+def _weighted_sum(x: Tensor, weights: Tensor, answers: dict[int, Prediction]) -> Tensor:
     """Return the weighted sum of the experts' velocities, added in a fixed order."""
     mixed = torch.zeros_like(x)
     for k, (rows, answer) in sorted(answers.items()):

@@ -28,7 +28,7 @@ from decent.model.model_file import save_model
 
 PREFIX = "diffusers:"
 SCHEDULER = "scheduler_config.json"
-PARTS = ("transformer", "unet")
+MODEL_FOLDERS = ("transformer", "unet")
 """folders of a pipeline that may have the model"""
 CLASS = "_class_name"
 """key of the class in every JSON file of diffusers"""
@@ -75,7 +75,7 @@ def is_pretrained(start: str) -> bool:
     """Return whether `start` is a model of diffusers, and not a network that decent has stored."""
     if not start or start.startswith(PREFIX):
         return bool(start)
-    files = [Path(start, part, CONFIG) for part in ("", *PARTS)]
+    files = [Path(start, part, CONFIG) for part in ("", *MODEL_FOLDERS)]
     return any(CLASS in json.loads(file.read_bytes()) for file in files if file.is_file())
 
 
@@ -93,7 +93,7 @@ def find_model(start: str) -> PretrainedModel:
                 "save_pretrained writes",
             )
         folder = _find_folder(path)
-        for part in ("", *PARTS):
+        for part in ("", *MODEL_FOLDERS):
             config = _read_json(folder / part / CONFIG)
             if config is not None and CLASS in config:
                 break

@@ -7,8 +7,8 @@ from decent.experts.model.ensemble import Ensemble
 from decent.experts.model.strategy import Trajectories
 from decent.experts.output import picture_grid
 
-PARTS = 20
-"""parts of equal length into which the time from noise to data is divided"""
+INTERVALS = 20
+"""intervals of equal length into which the time from noise to data is divided"""
 COLUMNS = 12
 """columns of a grid of images"""
 
@@ -16,12 +16,12 @@ COLUMNS = 12
 class ExpertUsage:
     """Records which expert had the most weight, for the next `count` samples of `ensemble`.
 
-    `leaders` [count, PARTS] has the expert with the most weight in each part of the time, noise
-    first. A part without a call of the router repeats the expert of the part before.
+    `leaders` [count, INTERVALS] has the expert with the most weight in each interval, noise
+    first. An interval without a call of the router repeats the expert of the interval before.
     """
 
     def __init__(self, ensemble: Ensemble, count: int) -> None:
-        self.leaders = torch.zeros(count, PARTS, dtype=torch.int64)
+        self.leaders = torch.zeros(count, INTERVALS, dtype=torch.int64)
         ensemble.on_weights = self._record_leading_expert
 
     def _record_leading_expert(
@@ -30,8 +30,8 @@ class ExpertUsage:
         """Record each sample's highest-weighted expert, for the current and all later time bins."""
         samples = torch.tensor(trajectories.numbers)[trajectories.rows]
         leaders = weights.argmax(1, keepdim=True).cpu()
-        part = ((1 - t) * PARTS).long().cpu()
-        is_later = torch.arange(PARTS) >= part[:, None]
+        interval = ((1 - t) * INTERVALS).long().cpu()
+        is_later = torch.arange(INTERVALS) >= interval[:, None]
         self.leaders[samples] = torch.where(is_later, leaders, self.leaders[samples])
 
     def drawn(self, x: Tensor) -> dict[int, tuple[int, bytes]]:

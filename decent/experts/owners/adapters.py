@@ -135,13 +135,13 @@ def add_new_adapter(base: BasePipeline, rank: int) -> None:
 def save_trained_adapter(base: BasePipeline, folder: Path, card: ExpertCard) -> None:
     """Write the denoiser's trained LoRA weights and the expert's metadata to `folder`."""
     tensors = {
-        f"{base.part}.{name.replace('.default.', '.')}": each.detach().cpu().contiguous()
+        f"{base.component}.{name.replace('.default.', '.')}": each.detach().cpu().contiguous()
         for name, each in base.denoiser.named_parameters()
         if each.requires_grad
     }
     write_atomic(folder / WEIGHTS, save(tensors, {"format": "pt"}))
     if base.has_text:
-        renamed = _to_kohya_format(tensors) if base.part == "unet" else tensors
+        renamed = _to_kohya_format(tensors) if base.component == "unet" else tensors
         file = folder / COMFYUI / f"{folder.resolve().name}.safetensors"
         write_atomic(file, save(renamed, {"format": "pt"}))
     write_card(folder, card)
@@ -177,12 +177,12 @@ def load(base: BasePipeline, file: Path, name: str) -> None:
             settings = json.loads((opened.metadata() or {}).get(SETTINGS, "null"))
         scales = scales_as_adapter(stored)
         tensors, alphas = _to_diffusers_format(base, stored)
-        own = {key for key in tensors if key.startswith(f"{base.part}.")}
+        own = {key for key in tensors if key.startswith(f"{base.component}.")}
         _check_layers(base, own)
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "Already found a `peft_config`")
             denoiser.load_lora_adapter(
-                tensors, base.part, adapter_name=name, network_alphas=alphas, metadata=settings
+                tensors, base.component, adapter_name=name, network_alphas=alphas, metadata=settings
             )
         if scales:
             _apply_dora_scales(base, name, _to_diffusers_format(base, scales)[0])
@@ -196,7 +196,7 @@ def load(base: BasePipeline, file: Path, name: str) -> None:
 
 def _apply_dora_scales(base: BasePipeline, name: str, scales: dict[str, Any]) -> None:
     for key, scale in scales.items():
-        if key.startswith(f"{base.part}.") and scale.any():
+        if key.startswith(f"{base.component}.") and scale.any():
             layer, factor = _split_key(base, key)
             is_for_inputs = factor.startswith(("down", "A"))
             set_channel_scales(base.denoiser.get_submodule(layer), name, scale, is_for_inputs)
@@ -207,7 +207,7 @@ def _to_diffusers_format(base: BasePipeline, tensors: dict[str, Any]) -> tuple[d
     if not base.has_text:
         return tensors, None
     options = {"return_alphas": True} if "Flux" in type(base.pipeline).__name__ else {}
-    if base.part == "unet":
+    if base.component == "unet":
         options["unet_config"] = base.denoiser.config
     converted = base.pipeline.lora_state_dict(tensors, **options)
     tensors, alphas = converted if isinstance(converted, tuple) else (converted, None)
@@ -216,7 +216,7 @@ def _to_diffusers_format(base: BasePipeline, tensors: dict[str, Any]) -> tuple[d
 
 def _split_key(base: BasePipeline, key: str) -> tuple[str, str]:
     """Return the layer of an adapter's tensor, and the rest of its name, such as "A.weight"."""
-    layer, *factor = re.split(r"[._]lora[._]", key.removeprefix(f"{base.part}."))
+    layer, *factor = re.split(r"[._]lora[._]", key.removeprefix(f"{base.component}."))
     layer = re.sub(r"\.processor\.(to_out)$", r".\1.0", layer).replace(".processor", "")
     return layer, "".join(factor)
 
@@ -224,7 +224,7 @@ def _split_key(base: BasePipeline, key: str) -> tuple[str, str]:
 def _check_layers(base: BasePipeline, keys: set[str]) -> None:
     """Raise ValueError unless every key names a LoRA matrix for a layer of the denoiser."""
     if not keys:
-        raise ValueError(f"it has no adapter for a {base.part}")
+        raise ValueError(f"it has no adapter for a {base.component}")
     layers = {name for name, _ in base.denoiser.named_modules()}
     for key in sorted(keys):
         layer, factor = _split_key(base, key)

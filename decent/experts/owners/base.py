@@ -82,8 +82,8 @@ class BasePipeline:
     def _wrap(self, pipeline: Any) -> None:
         """Find the denoiser and the conventions of `pipeline`."""
         self.pipeline = pipeline
-        self.part = "unet" if hasattr(self.pipeline, "unet") else "transformer"
-        self.denoiser: Any = getattr(self.pipeline, self.part).requires_grad_(False)
+        self.component = "unet" if hasattr(self.pipeline, "unet") else "transformer"
+        self.denoiser: Any = getattr(self.pipeline, self.component).requires_grad_(False)
         self.has_text = hasattr(self.pipeline, "encode_prompt")
         self._is_packed = type(self.pipeline).__name__ == "FluxPipeline"
         self._factor = getattr(self.pipeline, "vae_scale_factor", 1)
@@ -167,7 +167,7 @@ class BasePipeline:
             own = self.pipeline._pack_latents(own, *x.shape)
             timesteps = timesteps / 1000
         forward = type(self.denoiser).forward
-        name = "sample" if self.part == "unet" else "hidden_states"
+        name = "sample" if self.component == "unet" else "hidden_states"
         [answer] = forward(
             self.denoiser, **{name: own}, timestep=timesteps, **given, return_dict=False
         )

@@ -2,7 +2,7 @@
 
     ledger    each ledger balances by itself (see `ledgers`)
     edge      both ends of an exchange mixed the same difference: d_i + d_j = 0, for each chunk
-    updates   the updates of continuous means have added the same to every worker's common model
+    updates   the updates of the default method have added the same to every worker's common model
     merge     the merged model is the mean of the workers' models before the merge
     total     Σ_i ℓᵀ(state_i − state_i at the start − steps_i) = 0, over the workers with a complete
               ledger
@@ -90,7 +90,7 @@ class AuditReport:
     gaps: list[int] = field(default_factory=list)  # workers that could not write for some time
     findings: list[Finding] = field(default_factory=list)
     unchecked: list[str] = field(default_factory=list)  # what could not be checked, and why
-    updates: int = 0  # compressed ones, which gossip in one bit and continuous means send
+    updates: int = 0  # compressed ones, which gossip in one bit and the default method send
 
     @property
     def balanced(self) -> bool:

@@ -26,7 +26,7 @@ MOST_NAMED = 32
 """In a larger graph, not every worker has a label."""
 INTERVALS = 25
 MARKERS = "Xo^sDvPdp*h<>"
-PARTS = {
+ACTIVITIES = {
     "starting": style.GREY,
     "computing": style.BLUE,
     "waiting": style.VERMILION,
@@ -109,10 +109,10 @@ def plot_time_use(runs: Runs, clock: str) -> Plot | None:
     def draw(axes: Any) -> None:
         left = np.zeros(len(rows))
         height = 0.8 if len(rows) <= MOST_LABELS else 1.0
-        for part, colour in PARTS.items():
-            widths = np.array([row[part] for row in rows.values()])
+        for activity, colour in ACTIVITIES.items():
+            widths = np.array([row[activity] for row in rows.values()])
             if widths.any():
-                axes.barh(range(len(rows)), widths, height, left, label=part, color=colour)
+                axes.barh(range(len(rows)), widths, height, left, label=activity, color=colour)
             left += widths
         ticks = range(0, len(rows), 1 + len(rows) // MOST_LABELS)
         axes.set_yticks(ticks, [fill([*rows][k], NAME_WIDTH) for k in ticks])
@@ -130,14 +130,14 @@ def plot_time_use(runs: Runs, clock: str) -> Plot | None:
 def _seconds_by_activity(run: ReportedRun, ids: Sequence[int]) -> dict[str, float]:
     """Return the mean seconds that these workers spent starting, computing, waiting and merging."""
     members = run.workers
-    parts = []
+    times_s = []
     for me in ids:
         timeline = run.timelines[me]
         waiting = 0.0
         if members:
             waiting = ((members[me]["wait_ms"] or {}).get("total") or 0.0) / 1e3
         training = max(0.0, timeline.trained_s - timeline.began_s)
-        parts.append(
+        times_s.append(
             {
                 "starting": timeline.began_s,
                 "computing": max(0.0, training - waiting),
@@ -145,7 +145,7 @@ def _seconds_by_activity(run: ReportedRun, ids: Sequence[int]) -> dict[str, floa
                 "merging": timeline.ended_s - max(timeline.trained_s, timeline.began_s),
             }
         )
-    return {part: fmean(each[part] for each in parts) for part in PARTS}
+    return {activity: fmean(each[activity] for each in times_s) for activity in ACTIVITIES}
 
 
 def plot_exchanges(runs: Runs, clock: str) -> Plot | None:

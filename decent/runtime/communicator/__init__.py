@@ -1,7 +1,7 @@
 """The process that talks to peers, next to the training process. It imports no torch.
 
 The communicator never blocks. If it does not get the state within 5 ms, the work that needs the
-state is queued, and everything else continues. Work on the whole vector is done in slices, with
+state is queued, and everything else continues. Work on the whole vector is done in spans, with
 heartbeats in between. So neither an optimizer step of 20 s nor a model of 10⁹ values makes peers
 consider a worker dead.
 

@@ -135,6 +135,6 @@ def _seconds_per_value(
                 shared.changed[:] = 0
             times_s.append(pair.round(clock))
     del pair
-    gc.collect()  # the parts of a worker refer to each other
+    gc.collect()  # the components of a worker refer to each other
     send_s, receive_s = min(times_s[WARM_UP:], key=sum)
     return send_s / values, receive_s / values

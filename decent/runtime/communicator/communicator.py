@@ -33,7 +33,7 @@ from decent.runtime.shared.shared_state import SharedState
 from decent.system.children import Parent
 from decent.worker import CheckpointSpan, Driver, Packet, TreeAllReduce, Worker
 from decent.worker.lockstep import Lockstep
-from decent.worker.slots import copy_in_slices
+from decent.worker.slots import copy_in_spans
 
 LINGER_S = 10.0
 """how long a worker that has the merged model stays for others that still need it"""
@@ -317,8 +317,8 @@ class Communicator:
         self._send_to_training(answers.PeerList(progress.report(), peers))
 
     def _send_common_model(self) -> None:
-        for start, values in self.worker.method.mean_model.pieces():
-            self._send_to_training(answers.CommonPiece(start, values.tobytes()))
+        for start, values in self.worker.method.mean_model.spans():
+            self._send_to_training(answers.CommonSpan(start, values.tobytes()))
 
     def _hold_common_model(self) -> None:
         self.worker.method.mean_model.write_to(self.shared.base)
@@ -407,12 +407,12 @@ class Communicator:
         vector = None
         if round == 0:
             with self._lock:
-                copy_in_slices(result, self._keep_alive, out=self.shared.state[0])
+                copy_in_spans(result, self._keep_alive, out=self.shared.state[0])
         else:
             vector = result.tobytes()
         self._send_to_training(
             answers.MeanTaken(round, list(reduction.among), reduction.weight, vector)
         )
 
-    def _send_to_training(self, answer: answers.Answer) -> None:
+    def _send_to_training(self, answer: answers.CommunicatorAnswer) -> None:
         self.channel.send_bytes(encode(answer))

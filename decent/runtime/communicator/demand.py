@@ -67,9 +67,9 @@ class ParameterCopyRequests(ModelCopyLag):
         self._shared.wanted[chunks.start : chunks.stop] = self._shared.steps + 1
 
     def is_under_way(self, chunks: range, step: int) -> bool:
-        part = slice(chunks.start, chunks.stop)
-        under_way = self._shared.under_way[part]
-        return bool(((self._shared.copied[part] < under_way) & (under_way <= step)).any())
+        where = slice(chunks.start, chunks.stop)
+        under_way = self._shared.under_way[where]
+        return bool(((self._shared.copied[where] < under_way) & (under_way <= step)).any())
 
     def schedule_next_copy(self) -> None:
         """Tell the training process after which step to next copy the model to shared memory."""

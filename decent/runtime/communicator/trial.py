@@ -39,7 +39,7 @@ class KnownLink(LocalPeers):
 class TrialPair:
     """Two workers with so many `values`, whose link carries so many `bits` of each in a step.
 
-    They take continuous means, unless the pair `gossips` in one bit.
+    They use the default method, unless the pair `gossips` in one bit.
     """
 
     def __init__(

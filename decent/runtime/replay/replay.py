@@ -337,7 +337,7 @@ class ReplayedWorker(Communicator):
             )
         self.worker.outbox.clear()
 
-    def _send_to_training(self, answer: answers.Answer) -> None:
+    def _send_to_training(self, answer: answers.CommunicatorAnswer) -> None:
         """Compare this worker's final model, and the merged one, with the recorded run's files."""
         match answer:
             case answers.OwnModelFixed():

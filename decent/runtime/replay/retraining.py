@@ -71,7 +71,7 @@ class ReplayedTraining:
     def _add_residual_to_gradients(self, *_: object) -> None:
         assert self._read is not None
         state, residual = self._read
-        add_residual(self.model_sync.parameters.values(), self.layout.parts(state), residual)
+        add_residual(self.model_sync.parameters.values(), self.layout.flat_views(state), residual)
 
     def _perturb_last_bits(self, generator: torch.Generator) -> None:
         """Move each parameter to a random adjacent float, to simulate different rounding."""

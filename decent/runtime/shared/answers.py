@@ -12,11 +12,11 @@ from decent.worker.memos import ReceivedMemo
 from decent.worker.wire.messages import Progress
 
 
-class Answer(msgspec.Struct, tag=True):
+class CommunicatorAnswer(msgspec.Struct, tag=True):
     """The base of all messages from the communicator."""
 
 
-class CommunicatorReady(Answer):
+class CommunicatorReady(CommunicatorAnswer):
     """The peers are there. Training begins after so many own `steps`, at the run's `step`."""
 
     steps: int
@@ -24,56 +24,56 @@ class CommunicatorReady(Answer):
     has_model: bool = True
 
 
-class Failure(Answer):
+class Failure(CommunicatorAnswer):
     """The communicator has ended with an error of this `kind`."""
 
     kind: str
     text: str
 
 
-class FinalStats(Answer):
+class FinalStats(CommunicatorAnswer):
     """The worker's counters at its end."""
 
     stats: dict[str, Any]
 
 
-class Checkpoint(Answer):
+class Checkpoint(CommunicatorAnswer):
     """The checkpoint that was taken; None if the merge has begun."""
 
     span: CheckpointSpan | None
 
 
-class Left(Answer):
+class Left(CommunicatorAnswer):
     """The neighbours with which the last exchange is complete."""
 
     reached: list[int]
 
 
-class PeerList(Answer):
+class PeerList(CommunicatorAnswer):
     """The progress of this worker and of its peers."""
 
     own: Progress
     peers: dict[int, PeerProgress]
 
 
-class ReceivedParcels(Answer):
+class ReceivedParcels(CommunicatorAnswer):
     """The parcel of each sender. If they take long, None comes first, with the `awaited` peers."""
 
     parcels: dict[int, bytes] | None
     awaited: tuple[int, ...] = ()
 
 
-class ReceivedMemos(Answer):
+class ReceivedMemos(CommunicatorAnswer):
     """The memos that have come since the last answer."""
 
     memos: list[ReceivedMemo]
 
 
-class OwnModelFixed(Answer):
+class OwnModelFixed(CommunicatorAnswer):
     """The shared parameters are what this worker adds to the merge, until `OwnModelCopied`."""
 
 
-class MeanTaken(Answer):
+class MeanTaken(CommunicatorAnswer):
     """A mean `among` these workers. Without a `vector`, it is in the shared parameters."""
 
     round: int
@@ -83,23 +83,25 @@ class MeanTaken(Answer):
     vector: bytes | None
 
 
-class CommonPiece(Answer):
+class CommonSpan(CommunicatorAnswer):
     """The values of the common model from `start` on."""
 
     start: int
     values: bytes
 
 
-class CommonModelHeld(Answer):
+class CommonModelHeld(CommunicatorAnswer):
     """`base` has the common model."""
 
 
-class BaseReturned(Answer):
+class BaseReturned(CommunicatorAnswer):
     """The communicator does not use `base` any more."""
 
 
-class Restored(Answer):
+class Restored(CommunicatorAnswer):
     """The shared parameters have the values of `base`."""
 
 
-decode = msgspec.msgpack.Decoder[Answer](reduce(or_, Answer.__subclasses__())).decode
+decode = msgspec.msgpack.Decoder[CommunicatorAnswer](
+    reduce(or_, CommunicatorAnswer.__subclasses__())
+).decode

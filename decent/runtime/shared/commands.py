@@ -127,7 +127,7 @@ class DropUnsent(_Command, tag="drop"):
 
 
 class AskForCommonModel(_Command, tag="common"):
-    """Answered by one `CommonPiece` after the other."""
+    """Answered by one `CommonSpan` after the other."""
 
 
 # the shared memory `base` (see `BaseUse`)

@@ -23,7 +23,7 @@ from decent import errors
 from decent.dynamics import Dynamics, system_on
 from decent.errors import CommunicatorError, DecentError
 from decent.runtime.shared import answers, commands
-from decent.runtime.shared.answers import Answer
+from decent.runtime.shared.answers import CommunicatorAnswer
 from decent.runtime.shared.commands import Command
 from decent.runtime.shared.network_model import Network
 from decent.runtime.shared.shared_state import SharedState
@@ -38,7 +38,7 @@ from decent.worker import CheckpointSpan, RunSettings
 from decent.worker.ledger.probes import Mode, audited_chunks
 
 POLL_S = 0.2
-WAITING: dict[type[Answer], str] = {
+WAITING: dict[type[CommunicatorAnswer], str] = {
     answers.CommunicatorReady: "start",
     answers.OwnModelFixed: "finish training",
     answers.MeanTaken: "merge",
@@ -135,7 +135,7 @@ class CommunicatorProcess:
         self._me = spec.me
         self._state = state
         self._meanwhile = meanwhile
-        self._unread: list[Answer] = []  # those that came while we waited for another
+        self._unread: list[CommunicatorAnswer] = []  # those that came while we waited for another
         self._patience_s = spec.settings.limits.dead_s + STILL_S
         self._pulse = 0
         self._still_s = 0.0
@@ -161,12 +161,16 @@ class CommunicatorProcess:
         self.send(command)
         return True
 
-    def ask[A: Answer](self, command: Command, kind: type[A], patience_s: float = math.inf) -> A:
+    def ask[A: CommunicatorAnswer](
+        self, command: Command, kind: type[A], patience_s: float = math.inf
+    ) -> A:
         """Send a command, and wait for its answer of this `kind`."""
         self.send(command)
         return self.wait_for(kind, patience_s)
 
-    def receive_message[A: Answer](self, kind: type[A], wait_s: float = 0.0) -> A | None:
+    def receive_message[A: CommunicatorAnswer](
+        self, kind: type[A], wait_s: float = 0.0
+    ) -> A | None:
         """Return the next answer of this `kind`, or None if it does not come in this time."""
         while True:
             for position, answer in enumerate(self._unread):
@@ -180,7 +184,7 @@ class CommunicatorProcess:
                 raise as_error(answer.kind, answer.text)
             self._unread.append(answer)
 
-    def wait_for[A: Answer](self, kind: type[A], patience_s: float = math.inf) -> A:
+    def wait_for[A: CommunicatorAnswer](self, kind: type[A], patience_s: float = math.inf) -> A:
         """Return the next answer of this `kind`. Raises the communicator's error if it fails."""
         start_s = time.perf_counter()
         reminder = Reminder(self._me)
@@ -197,7 +201,7 @@ class CommunicatorProcess:
             self._check_pulse()
             self._meanwhile()
 
-    def _describe_wait(self, kind: type[Answer]) -> str:
+    def _describe_wait(self, kind: type[CommunicatorAnswer]) -> str:
         if kind not in WAITING:
             return f"waiting for its communicator process {self.pid}"
         is_merging = kind in (answers.OwnModelFixed, answers.MeanTaken)
@@ -244,7 +248,7 @@ class CommunicatorProcess:
             self._process.kill()
         return stats
 
-    def _read_answer(self) -> Answer:
+    def _read_answer(self) -> CommunicatorAnswer:
         try:
             return answers.decode(self._channel.recv_bytes())
         except EOFError, OSError:

@@ -348,9 +348,9 @@ class Gossip:
             with gossip.averaged():
                 accuracy = evaluate(model)
 
-        These are the common model of continuous means, or the result of the last outer step. With
-        gossip, this worker waits for a mean of all models; the others need not ask for it.
-        Changes to the model in the block are lost.
+        These are the common model of the default method, or the result of the last outer step. With
+        gossip, this worker waits for a mean of all models; the others need not ask for it. Changes
+        to the model in the block are lost.
 
         Raises ConfigError if workers average in `pairs`, each at its own pace.
         """

@@ -160,7 +160,7 @@ class ModelSync:
         """the chunks to which the script has written since they were copied to the vector"""
 
         self.learnable.read_into(self._vector)
-        for name, values in zip(self.parameters, self.layout.parts(self._vector), strict=True):
+        for name, values in zip(self.parameters, self.layout.flat_views(self._vector), strict=True):
             check_finite(name, torch.from_numpy(values))
         shared.changed[:] = 0
         if not every_step:
@@ -365,7 +365,7 @@ class ModelSync:
 
     def _load(self, vector: Vector) -> None:
         for parameter, values in zip(
-            self.learnable.ordered, self.layout.parts(vector), strict=True
+            self.learnable.ordered, self.layout.flat_views(vector), strict=True
         ):
             parameter.data.copy_(torch.from_numpy(values).view(parameter.shape))
 

@@ -148,7 +148,7 @@ class OptimizerHooks:
         """Add the method's gradient correction, times `scale`, for the parameter ids `updated`."""
         parameters = []
         slots = []
-        views = self._model_sync.layout.parts(self._shared.state)
+        views = self._model_sync.layout.flat_views(self._shared.state)
         for parameter, view in zip(self._model_sync.parameters.values(), views, strict=True):
             if id(parameter) in updated:
                 parameters.append(parameter)

@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from decent.errors import ScheduleError
-from decent.schedule import EVERYONE, Agenda, Schedule, View, in_blocks, stream
+from decent.schedule import EVERYONE, Agenda, Schedule, View, in_arrays, stream
 from decent.schedule import get as get_schedule
 from decent.simulation.cluster import Pace
 from decent.topology import Topology
@@ -29,7 +29,7 @@ Ints = NDArray[np.int64]
 WorkerEvents = tuple[Floats, Ints]  # of one worker: times and peers
 Progress = Callable[[float], float | None]
 GRADIENT = -1
-BLOCK = 64  # steps of a worker that are drawn at a time
+STEPS_AT_ONCE = 64  # steps of a worker that are drawn at a time
 
 
 class Events(NamedTuple):
@@ -150,10 +150,10 @@ def _concatenate_events(parts: Sequence[WorkerEvents]) -> Events:
 
 
 class _EventBuffer:
-    """The events of one worker, from an iterator of blocks that is only read as far as needed."""
+    """The events of one worker, from an iterator of arrays that is only read as far as needed."""
 
-    def __init__(self, blocks: Iterator[WorkerEvents]) -> None:
-        self._blocks = blocks
+    def __init__(self, arrays: Iterator[WorkerEvents]) -> None:
+        self._arrays = arrays
         self._times = np.empty(0)  # drawn, but not yet returned
         self._peers = np.empty(0, np.int64)
         self._returned = 0
@@ -164,11 +164,11 @@ class _EventBuffer:
     def until(self, time: float) -> WorkerEvents:
         """Return the events since the last call and before `time`."""
         while self.last < time and not self.ended:
-            block = next(self._blocks, None)
-            if block is None:
+            events = next(self._arrays, None)
+            if events is None:
                 self.ended = True
-            elif len(block[0]):
-                times, peers = block
+            elif len(events[0]):
+                times, peers = events
                 self._times = np.concatenate([self._times, times])
                 self._peers = np.concatenate([self._peers, peers])
                 self.last = float(times[-1])
@@ -192,11 +192,11 @@ class _EventBuffer:
 def _gradient_step_times(
     pace: Pace, rng: np.random.Generator, most: int | None
 ) -> Iterator[WorkerEvents]:
-    """Yield the times of a worker's gradient steps in blocks, at most `most` steps in total."""
+    """Yield the times of a worker's gradient steps in arrays, at most `most` steps in total."""
     time = 0.0
     left = np.inf if most is None else most
     while left > 0:
-        times = time + np.cumsum(pace.draw(rng, int(min(BLOCK, left))))
+        times = time + np.cumsum(pace.draw(rng, int(min(STEPS_AT_ONCE, left))))
         time = times[-1]
         left -= len(times)
         yield times, np.full(len(times), GRADIENT)
@@ -207,11 +207,11 @@ def _scheduled_exchanges(
 ) -> Callable[[float], WorkerEvents]:
     """Return a function that lists a worker's next scheduled exchanges, up to a given time.
 
-    They come in blocks if the schedule offers that, and otherwise one by one, as in a real run.
+    They come in arrays if the schedule offers that, and otherwise one by one, as in a real run.
     """
-    blocks = in_blocks(schedule, view)
-    if blocks is not None:
-        return _EventBuffer(blocks).until
+    arrays = in_arrays(schedule, view)
+    if arrays is not None:
+        return _EventBuffer(arrays).until
     view.moment.readings.allow_only_graph()
     agenda = Agenda(schedule, view, means=True)
 

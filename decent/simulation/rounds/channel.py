@@ -144,7 +144,7 @@ class Channel:
 class EncodingChannel(Channel, ABC):
     """Base of the channels that encode their messages with `codec`, and count their bytes.
 
-    A mean over all workers is cut into n segments. Each worker collects one from all others, and
+    A mean over all workers is cut into n spans. Each worker collects one from all others, and
     sends its mean back.
 
     The codecs topk and sign lose too much to be used on a model itself. So both ends of an edge
@@ -241,7 +241,7 @@ def weighted_mean(rows: Tensor, shares: Tensor | None) -> Tensor:
     return rows.mean(dim=0, keepdim=True) if shares is None else shares.to(rows)[None] @ rows
 
 
-def segment_sizes(size: int, n: int) -> Ints:
+def span_sizes(size: int, n: int) -> Ints:
     """Return how many of `size` values each of `n` workers collects in a mean."""
     return np.diff(np.arange(n + 1) * size // n)
 

@@ -21,7 +21,7 @@ from decent.simulation.rounds.channel import (
     EncodingChannel,
     Ints,
     Matrix,
-    segment_sizes,
+    span_sizes,
     weighted_mean,
 )
 from decent.simulation.rounds.encoding import RowEncoding, numpy_dtype
@@ -131,7 +131,7 @@ class SimulatedChannel(EncodingChannel):
 
     def count_mean(self, rows: Tensor, codec: Codec) -> None:
         """Count the bytes and the time of a mean of `rows`."""
-        sizes = codec.message_bytes(1, numpy_dtype(rows)) * segment_sizes(rows.shape[1], self.n)
+        sizes = codec.message_bytes(1, numpy_dtype(rows)) * span_sizes(rows.shape[1], self.n)
         self.bytes += sizes.sum() - sizes + (self.n - 1) * sizes
         for _ in ("collect", "return"):
             self.clocks.send_to_all(int(sizes.max()))

@@ -23,7 +23,7 @@ TELL_S = 0.1
 POLL_S = 0.02
 
 
-class PeerReports:
+class PartReports:
     """What this worker tells its peers, and what it learns from their reports."""
 
     def __init__(

@@ -11,7 +11,7 @@ from decent.learning.fingerprint import fingerprint
 from decent.runtime.shared import moved_classes, patching
 from decent.user_scripts import agreement, choice, limits
 from decent.user_scripts.choice import FrameworkInfo, SplitMode, StepSplit
-from decent.user_scripts.division.reports import TELL_S, PeerReports
+from decent.user_scripts.division.reports import TELL_S, PartReports
 from decent.user_scripts.division.waits import PeerWaits
 from decent.user_scripts.gossip import KEPT, AttachedGossip
 from decent.user_scripts.loaders.passes import LoaderTracker
@@ -33,7 +33,7 @@ class StepDivision:
         self,
         gossip: AttachedGossip,
         chooser: PartChooser,
-        reports: PeerReports,
+        reports: PartReports,
         model: ScriptModel,
         loaders: LoaderTracker,
         framework: FrameworkInfo,

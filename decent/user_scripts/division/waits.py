@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from statistics import fmean
 
 from decent.runtime.shared.waiting import Reminder, Stalls, name_workers
-from decent.user_scripts.division.reports import POLL_S, TELL_S, PeerReports
+from decent.user_scripts.division.reports import POLL_S, TELL_S, PartReports
 from decent.user_scripts.gossip import AttachedGossip
 from decent.user_scripts.main_process import first_local_worker
 from decent.user_scripts.meetings import CREDIT_S, CREDIT_SHARE
@@ -24,7 +24,7 @@ STALLED = (
 class PeerWaits:
     """The waits of one worker. It goes on exchanging `reports` during each."""
 
-    def __init__(self, gossip: AttachedGossip, chooser: PartChooser, reports: PeerReports) -> None:
+    def __init__(self, gossip: AttachedGossip, chooser: PartChooser, reports: PartReports) -> None:
         self._gossip = gossip
         self._world = gossip.world
         self._chooser = chooser

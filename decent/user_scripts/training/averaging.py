@@ -21,7 +21,7 @@ from decent.user_scripts.meetings import MeansOnDemand, ModelSyncPoints, pin_sch
 from decent.user_scripts.own_steps import ScriptOptimizer
 from decent.user_scripts.training.joining import RunLength
 from decent.user_scripts.training.restores import RestoreDetector, Restores
-from decent.user_scripts.training.timing import StepTimer
+from decent.user_scripts.training.timing import TrainingTimer
 
 ROUND_STEPS = 50
 """A script that counts its steps is likely to save after a multiple of so many."""
@@ -53,7 +53,7 @@ class ModelAveraging:
         division: StepDivision,
         optimizers: Sequence[Optimizer],
         fast_forward: FastForward,
-        timer: StepTimer,
+        timer: TrainingTimer,
         length: RunLength,
     ) -> None:
         self.stage = TrainingStage.RUNNING

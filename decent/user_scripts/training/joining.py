@@ -16,7 +16,7 @@ from decent.runtime.training_process.schedulers import ObservedLength
 from decent.runtime.world import World
 from decent.user_scripts import agreement
 from decent.user_scripts.choice import FrameworkInfo
-from decent.user_scripts.division.reports import PeerReports
+from decent.user_scripts.division.reports import PartReports
 from decent.user_scripts.division.split import StepDivision
 from decent.user_scripts.gossip import AttachedGossip
 from decent.user_scripts.loaders.passes import LoaderPass, LoaderTracker
@@ -120,7 +120,7 @@ def join(
         session.tell_plan(world.steps)  # which counts ticks already
     elif session and gossip.may_need_plan:
         length.observed = ObservedLength(optimizers, steps)
-    reports = PeerReports(gossip, chooser, loaders, job)
+    reports = PartReports(gossip, chooser, loaders, job)
     reports.has_other_batches = agreement.has_other_first_batch(job, others.values())
     return StepDivision(gossip, chooser, reports, model, loaders, framework), length
 

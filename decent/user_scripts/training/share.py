@@ -43,7 +43,7 @@ class StepShare:
         if division.skips_current_step:
             own = own[-1:] if not division.framework.can_skip else own[:0]
         elif division.way is SplitMode.ACCUMULATION:
-            self.part = division.chooser.slice_at(self._positions.step)
+            self.part = division.chooser.bounds_at(self._positions.step)
             own = own[self.part.to_indices(count)]
         self.gradient_factor = count / max(1, len(own))
         self.of_batches = len(own) / max(count, division.framework.accumulated)

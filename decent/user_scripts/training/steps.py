@@ -31,7 +31,7 @@ from decent.user_scripts.training.averaging import ModelAveraging, TrainingStage
 from decent.user_scripts.training.joining import join
 from decent.user_scripts.training.overlap import StepOverlap
 from decent.user_scripts.training.share import StepShare
-from decent.user_scripts.training.timing import StepTimer
+from decent.user_scripts.training.timing import TrainingTimer
 from decent.worker.parts.slices import NOTHING, WHOLE, BatchSlice
 from decent.worker.wire.messages import StepFacts
 
@@ -90,7 +90,7 @@ class ScriptTraining:
             self.fast_forward.begin_earlier_training(last)
         self.repeated = RepeatedSteps(model.learnable)
         self.share = StepShare(world, self.division, self.optimizers, own_rule)
-        self.timer = StepTimer(world, self.division, overlap)
+        self.timer = TrainingTimer(world, self.division, overlap)
         self.averaging = ModelAveraging(
             world, self.division, self.optimizers, self.fast_forward, self.timer, self._length
         )
@@ -128,7 +128,7 @@ class ScriptTraining:
             return WHOLE
         if self.repeats(step):
             return NOTHING._replace(unit=self._chooser.offer.multiple)
-        return self._chooser.slice_at(step)
+        return self._chooser.bounds_at(step)
 
     def repeats(self, step: int) -> bool:
         is_early = step < self.fast_forward.goal and not self._is_step_of_checkpoint(step)

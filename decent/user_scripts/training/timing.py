@@ -19,7 +19,7 @@ SHOW_S = 0.5
 """between two estimates of the speed-up"""
 
 
-class StepTimer:
+class TrainingTimer:
     """The times of one training, from its `begin` on."""
 
     def __init__(self, world: World, division: StepDivision, overlap: StepOverlap) -> None:

@@ -49,9 +49,9 @@ class EncodedChunk:
     def values(self) -> Array:
         """The decoded values of the whole chunk."""
         with np.errstate(invalid="ignore"):
-            return self.part(slice(None))
+            return self.values_in(slice(None))
 
-    def part(self, span: slice) -> Array:
+    def values_in(self, span: slice) -> Array:
         return self._values[span]
 
     @property
@@ -74,7 +74,7 @@ class RoundedChunk(EncodedChunk):
         self._widen = widen
         self._dtype = dtype
 
-    def part(self, span: slice) -> Array:
+    def values_in(self, span: slice) -> Array:
         return self._widen(self._values[span]).astype(self._dtype, copy=False)
 
 

@@ -18,7 +18,7 @@ from decent.worker.codes.factors import FactorVector
 from decent.worker.codes.tensors import Tensors
 from decent.worker.codes.vectors import SparseVector, Vector
 from decent.worker.costs import RunLoop, run_here
-from decent.worker.slots import BLOCK, Array, DenseChange, Slots
+from decent.worker.slots import TILE, Array, DenseChange, Slots
 
 UNIT = 2.0**-28
 """the resolution, which is that of float32 for a value of 0.05"""
@@ -189,8 +189,8 @@ class CommonModel:
             return Changes.between(own, self.pieces[piece], UNIT, self.run)
         difference = np.empty_like(own)
         squared = 0.0
-        for start in range(0, own.size, BLOCK):
-            span = slice(start, start + BLOCK)
+        for start in range(0, own.size, TILE):
+            span = slice(start, start + TILE)
             out = difference[span]
             out[:] = self.pieces[piece][span]
             out *= UNIT

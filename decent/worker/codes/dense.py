@@ -93,7 +93,7 @@ class DenseVector:
         scales = np.multiply(self.scales, factor, dtype=target.dtype)
         run(loops().add, len(scales), target, self.bits, scales, self.codes)
 
-    def part(self, start: int, stop: int, factor: float) -> Array:
+    def values_in(self, start: int, stop: int, factor: float) -> Array:
         row = start // (32 * GROUP) * 32  # the first group of a row of words
         values = np.zeros(min(stop, self.size) - row * GROUP, np.float32)
         scales = np.multiply(self.scales[row : groups_in(stop)], factor, dtype=np.float32)

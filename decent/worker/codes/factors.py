@@ -99,7 +99,7 @@ class FactorVector:
         else:
             add(target, NO_FLOATS, (self, factor, 0.0), run=run)
 
-    def part(self, start: int, stop: int, factor: float) -> Array:
+    def values_in(self, start: int, stop: int, factor: float) -> Array:
         values = []
         for number, block in enumerate(self.blocks):
             first = max(0, (start - block.start) // block.columns)

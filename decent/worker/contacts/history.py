@@ -27,7 +27,7 @@ class ContactHistory(Checkpointed):
         self._outcomes: dict[int, Outcome] = {}
         self._times: dict[int, float] = {}
         self._distances: dict[int, float] = {}
-        self._squares: dict[int, dict[int, float]] = {}  # by peer and part of the model
+        self._squares: dict[int, dict[int, float]] = {}  # by peer and span of the model
         self._left: dict[int, Array] = {}  # the sample after each peer's last exchange
         self._first = self._sample()
         self._latest = self._sample()
@@ -48,9 +48,9 @@ class ContactHistory(Checkpointed):
     def on_outcome(self, peer: int, outcome: Outcome) -> None:
         self._outcomes[peer] = outcome
 
-    def on_mixed(self, peer: int, part: int, squared: float) -> None:
-        """Note the squared distance that the two models had in one part."""
-        self._squares.setdefault(peer, {})[part] = squared
+    def on_mixed(self, peer: int, span: int, squared: float) -> None:
+        """Note the squared distance that the two models had in one span."""
+        self._squares.setdefault(peer, {})[span] = squared
 
     def on_completed(self, peer: int, time: float) -> None:
         """Note the end of an exchange. Hold the state's lock."""

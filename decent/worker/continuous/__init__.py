@@ -1,4 +1,4 @@
-"""Continuous means: workers send their differences to a common model all the time.
+"""All-to-all averaging: workers send their differences to a common model all the time.
 
 Begin with `means`, which has the equations. `sender` plans the rounds of updates, `replica` applies
 them, and `recovery` fetches what a worker has missed.

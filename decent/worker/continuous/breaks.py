@@ -1,11 +1,11 @@
-"""Let a peer that was lost for some minutes catch up by updates, and not by the whole model.
+"""Let a peer that was lost for some minutes recover by updates, and not by the whole model.
 
 Its peers keep their updates for it. One that is alone makes so few that they last.
 
 If both sides have trained in the meantime, each has counted its changes in full, and the sum would
 go twice as far. So the two histories have *forked*, and never get each other's updates. The side
 that is behind, or else the smaller one, takes its updates out of its common model again, and
-catches up with the other's. Unless it is behind it keeps its parameters. Their difference to the
+recovers the other's. Unless it is behind it keeps its parameters. Their difference to the
 common model is then sent like any other, which averages the two sides once, by their weights.
 """
 
@@ -45,8 +45,8 @@ class PeerOutages:
         """a version vector: how often each worker has gone on without a peer, in this history"""
         self.yields = 0
         """how often this worker has given up its history"""
-        self.caught_up_s = -math.inf
-        """when it has last caught up with another"""
+        self.recovered_s = -math.inf
+        """when it has last recovered from another"""
 
     def begin(self, peer: Peer, status: m.Status | None, rate: float | None) -> None:
         self._lost.add(peer.id)
@@ -54,7 +54,7 @@ class PeerOutages:
             self._breaks[peer.id] = PeerOutage(peer, status, self._context.now_s, rate)
 
     def _recoverable_outages(self, history: UpdateHistory) -> list[PeerOutage]:
-        """Return the outages whose peers can still catch up from the buffered updates."""
+        """Return the outages whose peers can still recover from the buffered updates."""
         return [
             each
             for each in self._breaks.values()
@@ -65,7 +65,7 @@ class PeerOutages:
         ]
 
     def awaited_counts(self, history: UpdateHistory) -> list[tuple[int, ...]]:
-        """Return the update counts of each disconnected peer that can still catch up."""
+        """Return the update counts of each disconnected peer that can still recover."""
         return [each.status.counts for each in self._recoverable_outages(history)]
 
     def bytes_per_second(self, history: UpdateHistory) -> float:

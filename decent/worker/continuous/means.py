@@ -1,4 +1,4 @@
-"""Continuous means: all workers add their changes to one common model, a little at a time.
+"""All-to-all averaging: workers add their changes to one common model, a little at a time.
 
     a       the common model, the same at all workers
     d_i     x_i − a, the changes of worker i that a does not have yet
@@ -417,7 +417,7 @@ class ContinuousMeans:
         replica = self.replica
         for piece, span in enumerate(replica.common.spans):
             own = replica.slots.array[0, span]
-            is_usable = replica.complete and not replica.catches_up
+            is_usable = replica.complete and not replica.is_recovering
             yield span.start, replica.common.values(piece) if is_usable else own
 
     # checkpoints
@@ -429,5 +429,5 @@ class ContinuousMeans:
         """Continue from a checkpoint, whose parameters are in the slots already."""
         self._begins = False
         if state["catches up"]:
-            self.recovery.begin_catching_up()
+            self.recovery.begin()
         self.replica.restore(state)

@@ -28,7 +28,7 @@ from decent.worker.wire.frames import largest_payload
 FEW_STEPS = 20
 """the number of steps that a worker may always lag without counting as outdated"""
 IN_FLIGHT = 2
-"""A worker has caught up if it lacks at most so many rounds of each peer's updates."""
+"""A worker has recovered if it lacks at most so many rounds of each peer's updates."""
 BACKLOG = 0.25
 """A long transfer has kept its sources from sending their own changes, and a further weight would
 dilute these. So the reader goes without one for this share of that time more."""
@@ -40,7 +40,7 @@ class Recovery:
     """Fetches missed updates or the whole model for a `replica`, and serves peers that need them.
 
     `on_complete(source, kept)` is called when the whole model has been read, or this worker has
-    caught up: with the status of a source, and whether it has kept its own parameters.
+    recovered: with the status of a source, and whether it has kept its own parameters.
     """
 
     def __init__(
@@ -55,10 +55,10 @@ class Recovery:
         self._snapshots: dict[int, ModelSnapshot] = {}  # by the peer that reads it
         self._cut_off_from: set[int] = set()  # peers that have forgotten what this worker lacks
         self._keeps = False  # its parameters, when it has read a model
-        self._had = 0  # the most updates before it took any back, until it has caught up
+        self._had = 0  # the most updates before it took any back, until it has recovered
         self._began_s = math.inf  # the present transfer, of updates or of the model
         self._counts_from_s = -math.inf  # when this worker may have a weight again after it
-        self._led_s = -math.inf  # when a peer was last known that does not catch up itself
+        self._led_s = -math.inf  # when a peer was last known that is not recovering itself
         self._give_up_s = math.inf  # if it has no parameters by then
         self._choose_at_s = -math.inf  # when to look again for a peer with a better model
 
@@ -93,8 +93,8 @@ class Recovery:
             self._check_join_timeout()
         if self._context.staleness.is_behind and sum(self._replica.history.counts) > self._had:
             self._keeps = False  # even if the peers that it is behind are lost now
-        if self._replica.catches_up and self._has_caught_up():
-            self._context.deferred.run("caught up", self._finish_catching_up, now_s)
+        if self._replica.is_recovering and self._has_recovered():
+            self._context.deferred.run("recovered", self._finish, now_s)
 
     # after a break
 
@@ -117,19 +117,19 @@ class Recovery:
         is_stale = staleness.is_behind and (has_forked or staleness.lag > 1)
         if may_yield and (is_stale or (has_forked and breaks.has_to_yield(status))):
             other.is_ignored = False
-            if has_forked or not replica.catches_up:
+            if has_forked or not replica.is_recovering:
                 self._yield_to(status)
         if not other.is_ignored:
             breaks.merge(status)
 
     def _yield_to(self, status: m.Status) -> None:
-        """Take back the updates that a peer's history will never have, and catch up with it."""
+        """Take back the updates that a peer's history will never have, and recover from it."""
         replica = self._replica
         me = self._context.me
         self._context.trace("catching up", peer=status.src)
         origins = range(replica.workers) if replica.breaks.has_forked(status) else [me]
         self._adopt_history_of(status)
-        self.begin_catching_up()
+        self.begin()
         replica.own.held.clear()
         replica.stripes.sums.clear()
         statuses = replica.statuses(same_root=True)
@@ -139,9 +139,9 @@ class Recovery:
                 replica.discard_common_model()
                 return
 
-    def begin_catching_up(self) -> None:
+    def begin(self) -> None:
         """Keep the parameters apart until the common model has the peers' updates."""
-        self._replica.catches_up = True
+        self._replica.is_recovering = True
         self._keeps = True
         self._had = max(self._had, sum(self._replica.history.counts))
         self._led_s = self._context.now_s
@@ -156,11 +156,11 @@ class Recovery:
 
     @property
     def _is_led(self) -> bool:
-        """Whether a peer with the same common model is known that does not catch up itself."""
+        """Whether a peer with the same common model is known that is not recovering itself."""
         statuses = self._replica.statuses(same_root=True)
         return any(each.complete and not each.catches_up for each in statuses)
 
-    def _has_caught_up(self) -> bool:
+    def _has_recovered(self) -> bool:
         replica = self._replica
         if not replica.complete:
             return False
@@ -186,10 +186,10 @@ class Recovery:
         if all(each.complete for each in self._replica.statuses()):
             self._began_s = math.inf
 
-    def _finish_catching_up(self) -> None:
-        if self._replica.catches_up and self._replica.complete:
-            self._replica.catches_up = False
-            self._replica.breaks.caught_up_s = self._context.now_s
+    def _finish(self) -> None:
+        if self._replica.is_recovering and self._replica.complete:
+            self._replica.is_recovering = False
+            self._replica.breaks.recovered_s = self._context.now_s
             # Without a leader, the common model may still lack all that was taken back.
             if self._is_led:
                 self._keeps &= not self._context.staleness.is_behind
@@ -296,9 +296,9 @@ class Recovery:
         if not replica.complete:
             return
         snapshot = self._snapshots.get(read.src)
-        if snapshot is None or (read.begins and not snapshot.can_catch_up_from(replica.history)):
+        if snapshot is None or (read.begins and not snapshot.can_recover_from(replica.history)):
             usable = (
-                each for each in self._snapshots.values() if each.can_catch_up_from(replica.history)
+                each for each in self._snapshots.values() if each.can_recover_from(replica.history)
             )
             snapshot = next(usable, None) or ModelSnapshot(
                 replica.common, replica.history, self._runs
@@ -334,10 +334,10 @@ class Recovery:
         self.reading = None
         replica.complete = True
         self._end_transfer()
-        if not (replica.catches_up and self.has_parameters):
+        if not (replica.is_recovering and self.has_parameters):
             self._go_on(source, self._keeps)
-        replica.catches_up |= self._context.now_s < self._counts_from_s
-        self._keeps &= replica.catches_up
+        replica.is_recovering |= self._context.now_s < self._counts_from_s
+        self._keeps &= replica.is_recovering
         self.has_parameters = True
         self._give_up_s = math.inf
 

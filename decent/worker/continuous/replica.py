@@ -89,7 +89,7 @@ class Replica:
         self.drift = DriftCorrection()
         self.complete = False
         """whether there is a common model, and this worker has all of it"""
-        self.catches_up = False
+        self.is_recovering = False
         """whether the common model is on its way to a peer's. The parameters do not follow it"""
         self.read_s = -math.inf
         """when a peer has last read from the common model"""
@@ -139,7 +139,7 @@ class Replica:
     @property
     def can_send(self) -> bool:
         """True if this worker has the whole model and is not behind, so it may send updates."""
-        return self.complete and not (self.catches_up or self.context.staleness.is_behind)
+        return self.complete and not (self.is_recovering or self.context.staleness.is_behind)
 
     def statuses(self, same_root: bool = False) -> list[m.Status]:
         """Return the latest status message of each live peer that is not ignored.
@@ -259,7 +259,7 @@ class Replica:
         self.history.append(entry)
         self.breaks.on_update()
         self._observe(entry, piece, update)
-        stays = self.catches_up or self.screen.holds
+        stays = self.is_recovering or self.screen.holds
         if own_weight is None and not (stays or piece in self.own.aside):
             self._receive(piece, update)
             return
@@ -337,7 +337,7 @@ class Replica:
             "common": self.common.pieces if self.complete else [],
             "dense pieces": int(self.pieces),
             "forks": self.breaks.forks,
-            "catches up": self.catches_up,
+            "catches up": self.is_recovering,
             "usual": self.screen.usual,
             "ratio": self.step_size.ratio,
             "drifts": self.drift.is_wanted,

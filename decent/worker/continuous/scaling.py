@@ -70,15 +70,15 @@ class UpdateScale:
 
     def _update_weight(self, round_s: float) -> UpdateWeight:
         """Return how much this worker's updates count, from all workers' weights and speeds."""
-        caught_up_s = self._replica.breaks.caught_up_s
-        has_just_caught_up = self._context.now_s < caught_up_s + 2 * round_s + GRACE_S
+        recovered_s = self._replica.breaks.recovered_s
+        has_just_recovered = self._context.now_s < recovered_s + 2 * round_s + GRACE_S
         members = [WeightedWorker(self.weight, self._progress.report())]
         for other in self._replica.peers_not_dead:
             status = other.status
             if status is None or other.is_ignored:
                 continue
-            # Those that have caught up together are one side of a split, and share its weight.
-            if status.catches_up and not has_just_caught_up:
+            # Those that have recovered together are one side of a split, and share its weight.
+            if status.catches_up and not has_just_recovered:
                 continue
             if status.weight and not self._has_ended_early(status):
                 report = self._progress.reports.get(status.src)

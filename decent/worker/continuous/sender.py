@@ -179,7 +179,7 @@ class Sender:
     def effective_weight(self) -> float:
         """This worker's weight in the average; 0 without a current model, or with outliers."""
         replica = self._replica
-        is_reading = not replica.complete and (replica.came_late or replica.catches_up)
+        is_reading = not replica.complete and (replica.came_late or replica.is_recovering)
         is_behind = is_reading or self._context.staleness.is_behind
         return 0.0 if is_behind or replica.screen.dropped else self.scale.weight
 

@@ -36,7 +36,7 @@ class ModelSnapshot:
         self._pieces = common.snapshot()
         self._runs = runs
 
-    def can_catch_up_from(self, history: UpdateHistory) -> bool:
+    def can_recover_from(self, history: UpdateHistory) -> bool:
         """Return whether `history` still has all updates since this snapshot."""
         pairs = zip(history.evicted_counts, self.mark.counts, strict=True)
         return history.root == self.mark.root and all(lost <= had for lost, had in pairs)

@@ -110,7 +110,7 @@ class Balance(Entry):
 
 
 class MeanEntry(Entry, tag="mean"):
-    """An audit entry for a part of the model that was averaged over all workers during the run.
+    """An audit entry for a fragment of the model that was averaged over all workers during the run.
 
     `moved` is ⟨p, m̄ − m_own⟩ [PROBES] over its measured chunks, and `mix` is b, as of an exchange.
     `size` is the norm of its chunks, which determines the rounding error.

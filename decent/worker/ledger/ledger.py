@@ -7,7 +7,7 @@ linear, so for a probe p and a chunk c the sums ⟨p, slot_s[c]⟩ follow the sa
     local step      row 0 moves by ⟨p, x_after − x_before⟩, measured during the optimizer's step
     exchange        slot s moves by b[s]·⟨p, m_peer − m_own⟩
     overwriting     one slot moves by ⟨p, new − old⟩, which counts as a local step. So does
-                    what continuous means add; their updates have entries of their own
+                    what the default method adds; its updates have entries of their own
     drift, rebase   the same small matrix that is applied to the rows
 
 So the sums that are *expected* are known in double precision without the state, for any constants,
@@ -300,8 +300,8 @@ class Ledger(Instrument):
 
     def on_update(self, content: Content, check: int, positions: Array, values: Array) -> None:
         added = [
-            self.probes(chunk, self._dense_chunk(chunk, positions[part], values[part]))
-            for chunk, part in self._slots.group_by_chunk(positions)
+            self.probes(chunk, self._dense_chunk(chunk, positions[where], values[where]))
+            for chunk, where in self._slots.group_by_chunk(positions)
             if chunk in self._accounts.kept
         ]
         self._record_update(content, check, float(np.linalg.norm(values)), added)
@@ -323,7 +323,7 @@ class Ledger(Instrument):
             self._projected[update] = projected = []
             for chunk in filter(self._accounts.kept.__contains__, chunks):
                 start = (chunk - chunks.start) * self._slots.chunk
-                values = update.part(start, start + self._slots.chunk, 1.0)
+                values = update.values_in(start, start + self._slots.chunk, 1.0)
                 projected.append((chunk, self.probes(chunk, values), math.sqrt(values @ values)))
         return self._projected[update]
 

@@ -5,7 +5,7 @@ otherwise a copy that is kept here. The size of a change d of n values, made in 
 
     ‖d‖ / √(n·k)
 
-so it depends little on the size of a part or on the speed of a worker.
+so it depends little on the size of a fragment or on the speed of a worker.
 """
 
 import math
@@ -43,15 +43,15 @@ class ParameterChange(NamedTuple):
 
 
 @dataclass
-class PartState:
-    """The averaging history of one part of the model, for outlier detection."""
+class FragmentState:
+    """The averaging history of one fragment of the model, for outlier detection."""
 
     step: int = 0
     """the local step up to which the common model has this worker's changes"""
     interval: int = 0
     """the local steps in the latest of these changes"""
     means: int | None = 0
-    """the number of means that this part has had, or None if it was read from a neighbour"""
+    """the number of means that this fragment has had, or None if it was read from a neighbour"""
     held_at: int | None = None
     """the step from which on this worker was left out; None if it is not"""
     dropped: bool = False
@@ -65,16 +65,18 @@ class PartState:
 class ModelChangeMonitor:
     """Measures how far a worker's model moves between averaging rounds, to detect outliers.
 
-    Each of the model's `parts` is a range of chunks. `clip` is the largest distance from the common
-    model with which a model has its whole weight; 0 is no limit.
+    Each of the model's `fragments` is a range of chunks. `clip` is the largest distance from the
+    common model with which a model has its whole weight; 0 is no limit.
     """
 
-    def __init__(self, context: Context, slots: Slots, parts: Sequence[range], clip: float) -> None:
+    def __init__(
+        self, context: Context, slots: Slots, fragments: Sequence[range], clip: float
+    ) -> None:
         self._context = context
         self._slots = slots
-        self._chunks = parts
+        self._chunks = fragments
         self._clip = clip
-        self._parts = [PartState() for _ in parts]
+        self._fragments = [FragmentState() for _ in fragments]
         self._usual = 0.0  # the largest size of a change that was accepted
         self._unseen = 0.0  # the same since the last mean with all living workers
         self._degree = Degree.SLIGHT  # the highest degree of these unseen changes
@@ -83,8 +85,8 @@ class ModelChangeMonitor:
 
     @property
     def was_rejected(self) -> bool:
-        """Whether this worker's change was rejected in the latest average of any model part."""
-        return any(part.held_at is not None for part in self._parts)
+        """Whether this worker's change was rejected in the latest average of any fragment."""
+        return any(fragment.held_at is not None for fragment in self._fragments)
 
     def start_again(self, up_to_date: bool) -> None:
         """Reset the change history after a restart.
@@ -92,29 +94,32 @@ class ModelChangeMonitor:
         Parameters from a neighbour are `up_to_date`, those from a checkpoint are not.
         """
         steps = self._context.clock.steps
-        self._parts = [PartState(steps, means=None if up_to_date else 0) for _ in self._parts]
+        self._fragments = [
+            FragmentState(steps, means=None if up_to_date else 0) for _ in self._fragments
+        ]
         if self._common is not None:
             self._common[:] = self._slots.array[0]
 
-    def report_on_part(self, number: int, by_steps: bool = False) -> tuple[Report, float]:
-        """Return a report on a model part's change, and the clipping factor for its weight.
+    def report_on_fragment(self, number: int, by_steps: bool = False) -> tuple[Report, float]:
+        """Return a report on a fragment's change, and the clipping factor for its weight.
 
         `by_steps` multiplies that by the steps in the change, so that a side with few counts less.
         """
-        part = self._parts[number]
+        fragment = self._fragments[number]
         chunks = self._chunks[number]
-        change = self._measure_change(chunks, part)
-        interval = self._context.clock.steps - part.step
+        change = self._measure_change(chunks, fragment)
+        interval = self._context.clock.steps - fragment.step
         report = Report(
             worker=self._context.me,
             step=self._context.clock.steps,
             change=change.size,
             usual=self._usual,
-            degree=self._severity_of_change(change, part),
-            written=self._context.take_written(chunks) or part.written,
-            delayed=part.interval > 0 and interval > DELAYED * max(FEW_STEPS, part.interval),
-            means=self._times_averaged(part),
-            held_at=part.held_at,
+            degree=self._severity_of_change(change, fragment),
+            written=self._context.take_written(chunks) or fragment.written,
+            delayed=fragment.interval > 0
+            and interval > DELAYED * max(FEW_STEPS, fragment.interval),
+            means=self._times_averaged(fragment),
+            held_at=fragment.held_at,
         )
         values = sum(map(self._slots.size, chunks))
         factor = self._clip_factor(change.distance / math.sqrt(values / self._slots.values))
@@ -125,43 +130,43 @@ class ModelChangeMonitor:
 
         Accepted changes count too, if workers that had finished have not seen them.
         """
-        changes = list(map(self._measure_change, self._chunks, self._parts))
+        changes = list(map(self._measure_change, self._chunks, self._fragments))
         steps = self._context.clock.steps
-        last = self._parts[-1]
+        last = self._fragments[-1]
         report = Report(
             worker=self._context.me,
             step=steps,
             change=min(LARGEST, max(self._unseen, *(each.size for each in changes))),
             usual=max(self._usual, self._replaced),
-            degree=max(self._degree, *map(self._severity_of_change, changes, self._parts)),
+            degree=max(self._degree, *map(self._severity_of_change, changes, self._fragments)),
             means=self._times_averaged(last),
             unshared=max(0, steps - last.step),
         )
         return report, self._clip_factor(math.hypot(*(each.distance for each in changes)))
 
     def on_mean(self, number: int, means: int, mean: Array, own: Report, verdict: Verdict) -> None:
-        """Record the new average of part `number`, and whether this worker's change was accepted.
-        `means` counts the averages of this part so far."""
-        part = self._parts[number]
-        part.means = means
+        """Record the new mean of fragment `number`, and whether this worker's change was accepted.
+        `means` counts the averages of this fragment so far."""
+        fragment = self._fragments[number]
+        fragment.means = means
         if self._common is not None:
             start = self._slots.slice_of(self._chunks[number][0]).start
             self._common[start : start + len(mean)] = mean
-        part.dropped = own.worker in verdict.dropped
-        part.written = own.written and own.worker in verdict.held
+        fragment.dropped = own.worker in verdict.dropped
+        fragment.written = own.written and own.worker in verdict.held
         if own.worker not in verdict.held:
-            part.interval = own.step - part.step
-            part.step = own.step
+            fragment.interval = own.step - fragment.step
+            fragment.step = own.step
         if own.worker in (*verdict.held, *verdict.dropped):
-            if part.held_at is None:
-                part.held_at = own.step
+            if fragment.held_at is None:
+                fragment.held_at = own.step
             return
-        part.held_at = None
-        if has_replaced_values(own) and not part.replaced:  # twice in a row would be usual
-            part.replaced = True
+        fragment.held_at = None
+        if has_replaced_values(own) and not fragment.replaced:  # twice in a row would be usual
+            fragment.replaced = True
             self._replaced = max(self._replaced, own.change)
         else:
-            part.replaced = False
+            fragment.replaced = False
             self._usual = max(self._usual, own.change)
             self._unseen = max(self._unseen, own.change)
             self._degree = max(self._degree, min(own.degree, Degree.ABRUPT))
@@ -177,12 +182,12 @@ class ModelChangeMonitor:
         These are the current parameters, or the last average if they might be outliers.
         """
         number = next(k for k, chunks in enumerate(self._chunks) if chunk in chunks)
-        change = self._measure_change(range(chunk, chunk + 1), self._parts[number])
+        change = self._measure_change(range(chunk, chunk + 1), self._fragments[number])
         if self.was_rejected or self._is_far_above_usual(change) or math.isinf(change.size):
             return self._last_average_of_chunk(chunk).copy()
         return self._slots.array[0, self._slots.slice_of(chunk)].copy()
 
-    def _measure_change(self, chunks: range, part: PartState) -> ParameterChange:
+    def _measure_change(self, chunks: range, fragment: FragmentState) -> ParameterChange:
         """Measure how far `chunks` have moved since their last average; inf if not finite."""
         squared = 0.0
         squared_norm = 0.0
@@ -194,7 +199,7 @@ class ModelChangeMonitor:
                 squared += float(np.dot(difference, difference))
                 squared_norm += float(np.dot(common, common))
         distance = math.sqrt(squared) if math.isfinite(squared) else math.inf
-        steps = self._context.clock.steps - part.step
+        steps = self._context.clock.steps - fragment.step
         size = distance / math.sqrt(sum(map(self._slots.size, chunks)) * max(1, steps))
         if steps <= 0 and not self._usual and math.isfinite(size):
             size = 0.0  # what rounding has left says nothing about this worker's steps
@@ -206,10 +211,10 @@ class ModelChangeMonitor:
         values: Array = self._common[self._slots.slice_of(chunk)]
         return values
 
-    def _severity_of_change(self, change: ParameterChange, part: PartState) -> Degree:
+    def _severity_of_change(self, change: ParameterChange, fragment: FragmentState) -> Degree:
         if change.distance <= SLIGHT * change.norm:
             return Degree.SLIGHT
-        if part.dropped:
+        if fragment.dropped:
             return Degree.SUSPENDED
         if 0 < change.norm < change.distance or self._is_far_above_usual(change):
             return Degree.ABRUPT
@@ -218,9 +223,9 @@ class ModelChangeMonitor:
     def _is_far_above_usual(self, change: ParameterChange) -> bool:
         return 0 < FAR * self._usual < change.size
 
-    def _times_averaged(self, part: PartState) -> int | None:
-        """Return how often a part was averaged; None if pairwise exchanges also update it."""
-        return None if self._context.stats.values_mixed else part.means
+    def _times_averaged(self, fragment: FragmentState) -> int | None:
+        """Return how often a fragment was averaged; None if pairwise exchanges also update it."""
+        return None if self._context.stats.values_mixed else fragment.means
 
     def _clip_factor(self, distance: float) -> float:
         return self._clip / distance if 0 < self._clip < distance else 1.0
@@ -230,7 +235,7 @@ class ModelChangeMonitor:
     def state(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
         return {
-            "parts": [asdict(part) for part in self._parts],
+            "parts": [asdict(fragment) for fragment in self._fragments],
             "usual": self._usual,
             "unseen": self._unseen,
             "degree": self._degree,
@@ -240,7 +245,7 @@ class ModelChangeMonitor:
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue from a checkpoint."""
-        self._parts = [PartState(**part) for part in state["parts"]]
+        self._fragments = [FragmentState(**fragment) for fragment in state["parts"]]
         self._usual = state["usual"]
         self._unseen = state["unseen"]
         self._degree = Degree(state["degree"])

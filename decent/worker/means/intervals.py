@@ -3,24 +3,24 @@
 No worker waits for them. The first worker whose schedule asks for a mean tells the others, and all
 take part at once, however many steps they have made: a slow worker does not delay the fast ones.
 
-A mean consists of parts: the model's chunks from first to last, averaged one part after another. So
-each part arrives soon after it was sent, even if the links need the whole time between two means
-(as in Streaming DiLoCo, Douillard et al. 2025). For each part, a worker copies m̂_i, the message
-that it would send in an exchange. When m̄ = Σ_i w_i·m̂_i / Σ_i w_i is known, it applies m̄ − m̂_i like
-the difference of an exchange. So steps and exchanges that were made meanwhile remain, and the sum
-over all workers does not change. If the dynamics have an outer step, it is made then (see
-`Slots.apply_outer_step`).
+A mean consists of fragments: the model's chunks from first to last, averaged one fragment after
+another. So each fragment arrives soon after it was sent, even if the links need the whole time
+between two means (as in Streaming DiLoCo, Douillard et al. 2025). For each fragment, a worker
+copies m̂_i, the message that it would send in an exchange. When m̄ = Σ_i w_i·m̂_i / Σ_i w_i is
+known, it applies m̄ − m̂_i like the difference of an exchange. So steps and exchanges that were
+made meanwhile remain, and the sum over all workers does not change. If the dynamics have an outer
+step, it is made then (see `Slots.apply_outer_step`).
 
 Not every contribution counts: see `screening`. A worker whose own values are not finite stops
 before it contributes them.
 
 With the codec `int8`, values are sent in 16 bits. If a mean is not done when the next one is due,
 the links are too slow for that. Then workers send the difference to the latest mean of the same
-part, in 8 bits, if all of them have that mean. The final merge is sent as such differences too,
+fragment, in 8 bits, if all of them have that mean. The final merge is sent as such differences too,
 to the last mean that no living worker has missed. That mean cannot replace the merge, because the
 steps made since then would be lost.
 
-Parts are numbered through the run. A worker leaves out those that begin before it has joined or
+Fragments are numbered through the run. A worker leaves out those that begin before it has joined or
 after its training ends; the others continue without it. They also do while it is silent.
 """
 
@@ -39,21 +39,21 @@ from decent.worker.codes.mean_chunks import MeanEncoding
 from decent.worker.means.changes import ModelChangeMonitor
 from decent.worker.means.reduction import FIRST_MEAN, TreeAllReduce
 from decent.worker.means.reductions import AllReduceRounds
-from decent.worker.slots import Array, Slots, copy_in_slices
+from decent.worker.slots import Array, Slots, copy_in_spans
 from decent.worker.wire import messages as m
 
 PARTS = 16
-"""parts of a mean, if the model has as many chunks"""
+"""fragments of a mean, if the model has as many chunks"""
 AHEAD = 2
-"""parts that may be in flight at the same time, so that the links are always in use"""
+"""fragments that may be in flight at the same time, so that the links are always in use"""
 REMEMBERED = 64
-"""number of parts that a worker remembers to have taken part in"""
+"""number of fragments that a worker remembers to have taken part in"""
 LAST_MEAN = 1 << 50
-"""the highest round of a part; a message about a higher one is ignored"""
+"""the highest round of a fragment; a message about a higher one is ignored"""
 STORED = "begun", "_joined", "_called", "_began"
 """the plain values in a checkpoint"""
 KEPT = 4
-"""number of closed parts that are stored, for peers that ask again"""
+"""number of closed fragments that are stored, for peers that ask again"""
 MERGE_ERROR = 2**-9
 """the most by which rounding may change a chunk of the final merge, relative to its norm"""
 
@@ -69,37 +69,37 @@ class PeriodicAveraging(AllReduceRounds):
     """returns the worker's part of each batch, by which its weight is multiplied"""
     divides_batches: Callable[[], bool] = lambda: False
     changes: ModelChangeMonitor | None = None  # set by `begin_reporting`
-    begun: int = 0  # the number of the next part
+    begun: int = 0  # the number of the next fragment
     downloading: bool = False  # has no parameters yet, so it takes part in no mean
-    over: bool = False  # no further part is begun
-    _called: int = 0  # the parts before this number are due
+    over: bool = False  # no further fragment is begun
+    _called: int = 0  # the fragments before this number are due
     _called_at_request: int = 0  # its value after the schedule has last asked for a mean
     _began: float = -math.inf  # local time at which the last mean has begun
-    _returned: bool = False  # has restarted, and does not know which part is next
+    _returned: bool = False  # has restarted, and does not know which fragment is next
     _open: dict[int, int] = field(default_factory=dict)
     """the rounds that are not applied yet, with the local steps in this worker's contribution"""
     _joined: list[int] = field(default_factory=list)  # the latest rounds that it took part in
     _latest: dict[int, Array] = field(default_factory=dict)
-    """the latest mean of each part, if the codec sends differences to it"""
+    """the latest mean of each fragment, if the codec sends differences to it"""
     _common: dict[int, Array] = field(default_factory=dict)
-    """the latest mean of each part that all living workers have, also those that have finished
+    """the latest mean of each fragment that all living workers have, also those that have finished
     training. The final merge sends differences to it"""
     _slow: bool = False
     """whether the links are too slow to send values in time, so that differences are sent"""
-    _has_queued: bool = False  # whether the next mean had to wait for that of its only part
-    _ended: float = -math.inf  # local time at which the last part of a mean was applied
+    _has_queued: bool = False  # whether the next mean had to wait for that of its only fragment
+    _ended: float = -math.inf  # local time at which the last fragment of a mean was applied
 
     def __post_init__(self) -> None:
-        self.parts = min(PARTS, self.slots.chunks)
-        # Two open means of the same part would both subtract its deviation.
-        self._ahead = min(AHEAD, self.parts)
+        self.fragments = min(PARTS, self.slots.chunks)
+        # Two open means of the same fragment would both subtract its deviation.
+        self._ahead = min(AHEAD, self.fragments)
         for_differences, for_values = self.codec.for_means
         self._sends_differences = for_differences != for_values
 
     def begin_reporting(self) -> None:
         """Start to report the size of this worker's updates, for outlier detection."""
-        parts = [self._chunks_of_part(number) for number in range(self.parts)]
-        self.changes = ModelChangeMonitor(self.context, self.slots, parts, self.codec.clip)
+        fragments = [self._chunks_of_fragment(number) for number in range(self.fragments)]
+        self.changes = ModelChangeMonitor(self.context, self.slots, fragments, self.codec.clip)
 
     @property
     def open(self) -> bool:
@@ -116,15 +116,15 @@ class PeriodicAveraging(AllReduceRounds):
         """Start or queue the next mean, unless a peer has called one since the last request."""
         is_covered = self._called > self._called_at_request
         self.context.stats.means_due += 1
-        if self._returned:  # another worker may know which part is next
+        if self._returned:  # another worker may know which fragment is next
             self._returned = False
         elif not is_covered:
-            self._schedule_parts_through(self.begun + self.parts - 1)
+            self._schedule_fragments_through(self.begun + self.fragments - 1)
         self._called_at_request = self._called
 
-    def _schedule_parts_through(self, number: int) -> None:
+    def _schedule_fragments_through(self, number: int) -> None:
         """Schedule all-reduce `number`, and all others up to the end of its averaging round."""
-        self._called = max(self._called, (number // self.parts + 1) * self.parts)
+        self._called = max(self._called, (number // self.fragments + 1) * self.fragments)
         self._begin_next_all_reduce()
 
     def begin_download(self) -> None:
@@ -180,7 +180,7 @@ class PeriodicAveraging(AllReduceRounds):
 
     def _begin_next_all_reduce(self) -> None:
         if self._may_begin_all_reduce(self.begun):
-            action = partial(self._begin_part, self.begun)
+            action = partial(self._begin_fragment, self.begun)
             self.context.deferred.run(("mean", self.begun), action, self.context.now_s)
 
     def _may_begin_all_reduce(self, number: int) -> bool:
@@ -190,30 +190,32 @@ class PeriodicAveraging(AllReduceRounds):
     def _absent_workers(self) -> set[int]:
         return super()._absent_workers() | self._workers_in_state("dead", "silent")
 
-    def _chunks_of_part(self, number: int) -> range:
+    def _chunks_of_fragment(self, number: int) -> range:
         """Return the chunks of the model that all-reduce `number` averages."""
-        edges = [self.slots.chunks * (number % self.parts + k) // self.parts for k in (0, 1)]
+        edges = [
+            self.slots.chunks * (number % self.fragments + k) // self.fragments for k in (0, 1)
+        ]
         return range(*edges)
 
-    def _span_of_part(self, number: int) -> slice:
-        """Return the slice of the parameter vector that all-reduce `number` averages."""
-        chunks = self._chunks_of_part(number)
+    def _span_of_fragment(self, number: int) -> slice:
+        """Return the span of the vector that all-reduce `number` averages."""
+        chunks = self._chunks_of_fragment(number)
         return slice(self.slots.slice_of(chunks[0]).start, self.slots.slice_of(chunks[-1]).stop)
 
     def _first_tree(self, number: int) -> int:
-        """Return the index of the spanning tree for a part's first chunk. It rotates over time."""
-        return self._chunks_of_part(number)[0] + number // self.parts
+        """Return the number of the tree for a fragment's first chunk. It rotates over time."""
+        return self._chunks_of_fragment(number)[0] + number // self.fragments
 
-    def _begin_part(self, number: int) -> None:
-        """Snapshot one part of the model, and start its all-reduce. The caller holds the lock, so
+    def _begin_fragment(self, number: int) -> None:
+        """Snapshot one fragment, and start its all-reduce. The caller holds the lock, so
         the snapshot has no half-finished optimizer step."""
         if not self._may_begin_all_reduce(number):
             return
-        chunks = self._chunks_of_part(number)
+        chunks = self._chunks_of_fragment(number)
         for chunk in chunks:
             self.context.before_use(chunk, True)
         time = self.context.time
-        vector = self._copy_part(number, time)
+        vector = self._copy_fragment(number, time)
         if not self._is_safely_finite(vector):
             self.context.fail_diverged()
             return
@@ -221,7 +223,9 @@ class PeriodicAveraging(AllReduceRounds):
         share = 1.0
         staleness = self.context.staleness
         if self.changes is not None:
-            report, share = self.changes.report_on_part(number % self.parts, self.divides_batches())
+            report, share = self.changes.report_on_fragment(
+                number % self.fragments, self.divides_batches()
+            )
             # With whole batches, a side that has had fewer means may still have worked as much.
             if staleness.is_behind or (staleness.is_used and staleness.training.team()):
                 report = msgspec.structs.replace(report, means=None)
@@ -229,25 +233,25 @@ class PeriodicAveraging(AllReduceRounds):
         self.begun = number + 1
         self._returned = False
         self._joined = [*self._joined[-REMEMBERED:], round]
-        if number % self.parts == 0:
+        if number % self.fragments == 0:
             self._slow = self._are_links_slow(time)
             self._began = time
         self._open[round] = self.context.clock.steps
-        latest = self._latest.get(number % self.parts) if self._slow else None
+        latest = self._latest.get(number % self.fragments) if self._slow else None
         encoding = self._encoding(latest)
         first_tree = self._first_tree(number)
         weight = share * self.weight * self.batch_share() * staleness.pace
         reduction = self.begin(round, vector, weight, first_tree, encoding, report)
-        if number % self.parts == 0:  # the other parts follow at all workers
+        if number % self.fragments == 0:  # the other fragments follow at all workers
             reduction.send_heartbeats()  # which tell them that a mean has begun
         closed = [round for round, reduction in self.items() if reduction.closed]
         for round in closed[:-KEPT]:
             del self[round]
         self._begin_next_all_reduce()
 
-    def _copy_part(self, number: int, time: float) -> Array:
-        vector = np.empty_like(self.slots.array[0, self._span_of_part(number)])
-        for chunk, where in self.slots.slices_within(self._chunks_of_part(number)):
+    def _copy_fragment(self, number: int, time: float) -> Array:
+        vector = np.empty_like(self.slots.array[0, self._span_of_fragment(number)])
+        for chunk, where in self.slots.slices_within(self._chunks_of_fragment(number)):
             out = vector[where]
             message = self.slots.snapshot(chunk, time, out=out)
             if message is not out:
@@ -260,7 +264,7 @@ class PeriodicAveraging(AllReduceRounds):
             return bool(np.dot(values, values) < np.finfo(values.dtype).max / 16)
 
     def _encoding(self, reference: Array | None) -> MeanEncoding:
-        """Return the compression for a model part. `reference` is an earlier mean, or None."""
+        """Return the compression for a fragment. `reference` is an earlier mean, or None."""
         return MeanEncoding(*self.codec.for_means, reference, unchanged=self._is_on_one_machine())
 
     def prepare_merge(self, merge: TreeAllReduce) -> None:
@@ -283,13 +287,13 @@ class PeriodicAveraging(AllReduceRounds):
         for_differences, for_values = self.codec.for_means
         if not self._sends_differences:
             for_values = Codec()
-        if len(self._common) < self.parts:
+        if len(self._common) < self.fragments:
             unchanged = self.changes is None or self._is_on_one_machine()
             return MeanEncoding(for_values=for_values, max_error=MERGE_ERROR, unchanged=unchanged)
         reference = np.empty_like(self.slots.array[0])
-        for number in range(self.parts):
-            out = reference[self._span_of_part(number)]
-            copy_in_slices(self._common.pop(number), self.context.keep_alive, out)
+        for number in range(self.fragments):
+            out = reference[self._span_of_fragment(number)]
+            copy_in_spans(self._common.pop(number), self.context.keep_alive, out)
         return MeanEncoding(for_differences, for_values, reference, max_error=MERGE_ERROR)
 
     def _are_links_slow(self, time: float) -> bool:
@@ -313,28 +317,28 @@ class PeriodicAveraging(AllReduceRounds):
         number = reduction.round - FIRST_MEAN
         # All workers have the same mean, so all skip it.
         if reduction.has_zero_total_weight or not self._is_safely_finite(mean):
-            self.context.trace("fault", what="mean not usable", number=number // self.parts)
+            self.context.trace("fault", what="mean not usable", number=number // self.fragments)
             del self._open[reduction.round]
             self._begin_next_all_reduce()
             return
-        for chunk, where in self.slots.slices_within(self._chunks_of_part(number)):
+        for chunk, where in self.slots.slices_within(self._chunks_of_fragment(number)):
             if self._apply_to_chunk(chunk, ours[where], mean[where], reduction) is None:
                 self.context.fail_diverged()
                 return
         among = reduction.among
         if any(k in self.peers and not self.context.is_peer_behind(k) for k in among):
-            self.context.staleness.on_taken(self._chunks_of_part(number), 1.0)
+            self.context.staleness.on_taken(self._chunks_of_fragment(number), 1.0)
         has_all_living = len(super()._absent_workers().union(among)) == self.topology.n
         if self.changes is not None and reduction.report is not None:
-            means, part = divmod(number, self.parts)
-            self.changes.on_mean(part, means + 1, mean, reduction.report, reduction.verdict)
+            means, fragment = divmod(number, self.fragments)
+            self.changes.on_mean(fragment, means + 1, mean, reduction.report, reduction.verdict)
             if has_all_living:
                 self.changes.on_full_participation()
         self._count_outliers(reduction)
         if self._sends_differences and not reduction.encoding.unchanged:
-            self._latest[number % self.parts] = mean
+            self._latest[number % self.fragments] = mean
             if has_all_living:
-                self._common[number % self.parts] = mean
+                self._common[number % self.fragments] = mean
         stats = self.context.stats
         stats.models_sent += reduction.models_sent() * len(ours) / self.slots.values
         copied_after = self._open.pop(reduction.round)
@@ -343,14 +347,14 @@ class PeriodicAveraging(AllReduceRounds):
                 stats.shared_steps = max(stats.shared_steps, copied_after)
             others = [str(peer) for peer in among if peer != self.context.me]
             stats.exchanged_s |= dict.fromkeys(others, round(self.context.now_s, 3))
-        if number % self.parts == self.parts - 1:
+        if number % self.fragments == self.fragments - 1:
             self._ended = self.context.time
             if self._ahead == 1:
                 self._has_queued = self._called > self.begun
             stats.means += 1
-            self.context.trace("mean", number=number // self.parts, among=list(among))
+            self.context.trace("mean", number=number // self.fragments, among=list(among))
         self.context.instrument.on_mean(
-            number, among, reduction.weight, self._chunks_of_part(number)
+            number, among, reduction.weight, self._chunks_of_fragment(number)
         )
         self._begin_next_all_reduce()
 
@@ -393,16 +397,16 @@ class PeriodicAveraging(AllReduceRounds):
         elif message.round in self._joined:  # all workers have closed it
             self.context.send(message.src, m.Close, round=message.round, dead=message.dead)
         elif me in message.dead:
-            self._skip_parts_up_to(number)
+            self._skip_fragments_up_to(number)
         elif number < self.begun or self.over or self._returned or self.downloading:
-            self._skip_parts_up_to(number + AHEAD - 1 if self._returned else number)
+            self._skip_fragments_up_to(number + AHEAD - 1 if self._returned else number)
             self.context.send(message.src, m.DeadWorkers, round=message.round, dead=(me,))
         else:
             super().receive(message, payload)
-            self._skip_parts_up_to(number - self._ahead)  # the sender has done these
-            self._schedule_parts_through(number)
+            self._skip_fragments_up_to(number - self._ahead)  # the sender has done these
+            self._schedule_fragments_through(number)
 
-    def _skip_parts_up_to(self, last: int) -> None:
+    def _skip_fragments_up_to(self, last: int) -> None:
         """Skip the all-reduces up to number `last` that this worker has not started."""
         self.begun = max(self.begun, last + 1)
         self._returned = False
@@ -411,7 +415,7 @@ class PeriodicAveraging(AllReduceRounds):
 
     def state(self) -> dict[str, Any]:
         """Return the state for a checkpoint, including the all-reduces that are in progress."""
-        parts = [
+        fragments = [
             {
                 "round": reduction.round,
                 "vector": reduction.vector,
@@ -431,7 +435,7 @@ class PeriodicAveraging(AllReduceRounds):
         changes = None if self.changes is None else self.changes.state()
         stored["called_at_request"] = self._called_at_request
         stored["_asked"] = 0.0  # unused, but required by the file format
-        return {**stored, "parts": parts, "changes": changes}
+        return {**stored, "parts": fragments, "changes": changes}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Restore the averaging rounds from a checkpoint."""

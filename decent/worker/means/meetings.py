@@ -3,7 +3,7 @@
 A *meeting* changes no worker's parameters, so the method trains as it would without it. One worker
 calls it, for its present step. The others take part when they have reached that step, whether or
 not their scripts ask for it. Gossip pauses meanwhile. If no step follows, its result is the final
-merge. Continuous means need one only if their common model lacks much.
+merge. The default method needs one only if its common model lacks much.
 
 The mean is summed in the buffer of earlier values, which training does not need while it waits.
 """

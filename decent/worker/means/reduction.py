@@ -4,7 +4,7 @@
     down   Begin     all workers have: from now on, contributions do not change; the verdict on the
                      reports, which says whose weight is 0 (see `screening`)
     up     Partial   the mean of a chunk over the subtree, when all children have sent theirs
-    down   Result    the mean of a chunk, as soon as it is known
+    down   Averaged  the mean of a chunk, as soon as it is known
     up     Done      my subtree has the whole result
     down   Close     all workers have it, which is final
 
@@ -472,7 +472,7 @@ class Attempt:
         fields = {"chunk": chunk, "asked_s": self._context.now_s, **self._terms}
         if peer in self._receivers(chunk):
             payload = self._encode_chunk(peer, chunk)
-            mean.send(peer, m.Result, payload, of=self.result_dead, weight=mean.total, **fields)
+            mean.send(peer, m.Averaged, payload, of=self.result_dead, weight=mean.total, **fields)
         else:
             is_leaf = not self.trees.position_for(chunk).children
             is_left_out = is_leaf and mean.contribution.is_outdone
@@ -512,7 +512,7 @@ class Attempt:
                 return self.trees.children
             case m.Partial():
                 return self.trees.position_for(message.chunk).children
-            case m.Result():
+            case m.Averaged():
                 return self.trees.position_for(message.chunk).parent, self._source
             case m.Taken():
                 return [*self._streams]
@@ -530,7 +530,7 @@ class Attempt:
             case m.Begin() if message.src == self.trees.parent and not self.has_begun:
                 self._begin_with(message)
                 return self._mean.result is not None
-            case m.Partial() | m.Result():
+            case m.Partial() | m.Averaged():
                 return self._on_chunk(message, payload)
             case m.Taken():
                 self._streams[message.src].on_reply(message.chunk, message.asked_s)
@@ -552,7 +552,7 @@ class Attempt:
                 return True
         return False
 
-    def _on_chunk(self, message: m.Partial | m.Result, payload: Array | None) -> bool:
+    def _on_chunk(self, message: m.Partial | m.Averaged, payload: Array | None) -> bool:
         """Acknowledge and use a chunk. Return whether the result is complete."""
         mean = self._mean
         chunks = self._chunks
@@ -563,7 +563,7 @@ class Attempt:
         size = chunks.values[span].size
         dtype = chunks.values.dtype
         values: Array | None = np.zeros(1, dtype)  # a mean without weight is not sent
-        if message.weight or isinstance(message, m.Result):
+        if message.weight or isinstance(message, m.Averaged):
             reference = message.reference
             values = mean.encoding.decode(payload, span, size, dtype, reference, message.src)
         if values is None:

@@ -21,7 +21,7 @@ Reports are needed because a tree adds contributions up on the way, so no worker
 
 A refused worker gets the weight 0 instead of a shortened change: that would pull the model in the
 same wrong direction in every mean. The verdict can also replace the outer step by a plain mean for
-one part of the model. All workers need to do the same, or their anchors would differ.
+one fragment of the model. All workers need to do the same, or their anchors would differ.
 """
 
 from collections.abc import Iterable, Sequence

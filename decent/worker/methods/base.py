@@ -29,8 +29,8 @@ LEAST_WEIGHT = 1e-9
 
 
 @dataclass(frozen=True)
-class WorkerParts:
-    """The parts of a worker that its averaging method uses."""
+class WorkerComponents:
+    """The components of a worker that its averaging method uses."""
 
     context: Context
     topology: Topology
@@ -52,33 +52,33 @@ class AveragingMethod(ABC):
 
     def __init__(
         self,
-        parts: WorkerParts,
+        components: WorkerComponents,
         exchanges: EdgeExchanges,
         means: RunningMeans,
         encoding: Callable[[], MeanEncoding],
     ) -> None:
-        self.parts = parts
-        self.context = parts.context
-        self.slots = slots = parts.mixer.slots
+        self.components = components
+        self.context = components.context
+        self.slots = slots = components.mixer.slots
         self.exchanges = exchanges
         self.means = means
         self.identity: dict[str, str] = {}
         """what else has to be equal at all workers"""
         self._expects_restored = False
         self.meetings = Meetings(
-            parts.context,
-            parts.graph,
-            parts.peers,
+            components.context,
+            components.graph,
+            components.peers,
             parameters=slots.array[0],
-            progress=parts.progress,
+            progress=components.progress,
             weight=self.weight,
             encoding=encoding,
         )
         self.reductions = FinalAllReduces(
-            parts.context,
-            parts.graph,
-            parts.peers,
-            freeze=slots.settle_momentum if parts.settings.merges_at_rest else slots.freeze,
+            components.context,
+            components.graph,
+            components.peers,
+            freeze=slots.settle_momentum if components.settings.merges_at_rest else slots.freeze,
             means=means,
             meetings=self.meetings,
             prepare=self.prepare_merge,
@@ -112,7 +112,7 @@ class AveragingMethod(ABC):
 
     def load_restored(self, vector: Array) -> None:
         """Go on from a script's parameters, and forget what was under way. Hold the lock."""
-        state = self.parts.dynamics.initial(vector)
+        state = self.components.dynamics.initial(vector)
         self.slots.replace(state, self.context.time, self.context.keep_alive)
         self._expects_restored = False
         self.means.on_restored()
@@ -134,7 +134,7 @@ class AveragingMethod(ABC):
 
     def on_ready(self) -> None:
         """Leave the first step out of all timings, because it may include a long wait."""
-        self.parts.progress.skip_step_timing()
+        self.components.progress.skip_step_timing()
 
     @abstractmethod
     def next_use(self, next_contact: float) -> float:
@@ -142,7 +142,7 @@ class AveragingMethod(ABC):
 
     def contact(self, peer: int) -> None:
         """Act on a contact of the schedule."""
-        self.exchanges.start(self.parts.peers[peer])
+        self.exchanges.start(self.components.peers[peer])
 
     def poll(self) -> None:
         """Send what is due of the exchanges."""

@@ -1,4 +1,4 @@
-"""The method `all`: continuous means, which `worker.continuous` implements."""
+"""The method `all`: all-to-all averaging, which `worker.continuous` implements."""
 
 from collections.abc import Iterator
 
@@ -6,11 +6,11 @@ from decent.dynamics import check_continuous
 from decent.schedule import Continuous
 from decent.worker.codes.dense import payload_bytes
 from decent.worker.continuous.means import ContinuousMeans
+from decent.worker.continuous.rounding import CommonEncoding
 from decent.worker.continuous.shares import relative_weight
-from decent.worker.gossip.rounding import CommonEncoding
 from decent.worker.means.merges import FinalAllReduces
 from decent.worker.means.reduction import TreeAllReduce
-from decent.worker.methods.base import LEAST_WEIGHT, AveragingMethod, WorkerParts
+from decent.worker.methods.base import LEAST_WEIGHT, AveragingMethod, WorkerComponents
 from decent.worker.methods.mean_model import MeanModel
 from decent.worker.pairs.exchanges import PairExchanges
 from decent.worker.peers.departure import Departure
@@ -34,8 +34,8 @@ class ContinuousMeanModel(MeanModel):
         step = self._means.synchronised_step
         return -step if step and self._means.needs_mean else step
 
-    def pieces(self) -> Iterator[tuple[int, Array]]:
-        return self._means.common_pieces() if self._meetings.result is None else super().pieces()
+    def spans(self) -> Iterator[tuple[int, Array]]:
+        return self._means.common_pieces() if self._meetings.result is None else super().spans()
 
     def flush(self, within_s: float) -> None:
         self._means.sender.flush(within_s)
@@ -49,28 +49,30 @@ class ContinuousMethod(AveragingMethod):
 
     means: ContinuousMeans
 
-    def __init__(self, parts: WorkerParts) -> None:
-        assert isinstance(parts.schedule, Continuous)
-        check_continuous(parts.topology, parts.dynamics)
+    def __init__(self, components: WorkerComponents) -> None:
+        assert isinstance(components.schedule, Continuous)
+        check_continuous(components.topology, components.dynamics)
         means = ContinuousMeans(
-            parts.context,
-            parts.mixer.slots,
-            parts.peers,
-            parts.progress,
-            parts.wait,
-            parts.on_model,
-            parts.settings.lr_power,
-            parts.settings.first_step,
-            parts.settings.shapes,
+            components.context,
+            components.mixer.slots,
+            components.peers,
+            components.progress,
+            components.wait,
+            components.on_model,
+            components.settings.lr_power,
+            components.settings.first_step,
+            components.settings.shapes,
         )
-        parts.wait.exchanges = self
-        parts.context.staleness.is_mixing = lambda: not means.replica.catches_up
-        parts.progress.awaited_peers = self._peers_whose_model_it_reads
-        wish = parts.schedule.correct_drift
+        components.wait.exchanges = self
+        components.context.staleness.is_mixing = lambda: not means.replica.is_recovering
+        components.progress.awaited_peers = self._peers_whose_model_it_reads
+        wish = components.schedule.correct_drift
         means.replica.drift.is_wanted = wish is True
-        means.replica.drift.is_detected = wish == "auto" and parts.settings.detects_drift
-        exchanges = PairExchanges(parts.context, parts.mixer, parts.peers)
-        super().__init__(parts, exchanges, means, lambda: CommonEncoding(replica=means.replica))
+        means.replica.drift.is_detected = wish == "auto" and components.settings.detects_drift
+        exchanges = PairExchanges(components.context, components.mixer, components.peers)
+        super().__init__(
+            components, exchanges, means, lambda: CommonEncoding(replica=means.replica)
+        )
         self.mean_model = ContinuousMeanModel(self.reductions, means)
         self.identity["schedule"] = "continuous"
 
@@ -80,7 +82,7 @@ class ContinuousMethod(AveragingMethod):
 
     def _peers_whose_model_it_reads(self) -> list[int]:
         replica = self.means.replica
-        if replica.complete and not replica.catches_up:
+        if replica.complete and not replica.is_recovering:
             return []
         return [each.src for each in replica.statuses() if each.complete and not each.catches_up]
 
@@ -100,7 +102,7 @@ class ContinuousMethod(AveragingMethod):
 
     @property
     def _share(self) -> float:
-        progress = self.parts.progress
+        progress = self.components.progress
         weight = relative_weight(progress, self.context.limits.weighs_by_speed)
         if self.means.needs_mean:  # then a model that was read lacks much of the earlier steps
             weight *= 1 - self.means.loaded_at / max(1, progress.step)
@@ -149,7 +151,7 @@ class ContinuousMethod(AveragingMethod):
         sending_s = max(
             work_s + MESSAGE_S * len(peers) * len(replica.common.spans),
             len(peers) * nbytes / limits.bandwidth,
-            *(self.parts.wait.transfer_s(peer.id, nbytes) for peer in peers),
+            *(self.components.wait.transfer_s(peer.id, nbytes) for peer in peers),
         )
         return {peer.id: sending_s + peer.least_round_trip_s / 2 for peer in peers}
 

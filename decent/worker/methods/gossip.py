@@ -6,7 +6,7 @@ from decent.worker.gossip.exchanges import EdgeGossip
 from decent.worker.gossip.outliers import StepScreen
 from decent.worker.gossip.rounding import EdgeEncoding
 from decent.worker.means.reduction import TreeAllReduce
-from decent.worker.methods.base import WorkerParts
+from decent.worker.methods.base import WorkerComponents
 from decent.worker.methods.whole import WholeModels
 from decent.worker.peers.download import send_parameters
 from decent.worker.peers.events import PeerEvents
@@ -44,23 +44,25 @@ class GossipMethod(WholeModels):
     _are_models_close = True
     _has_weights = True
 
-    def __init__(self, parts: WorkerParts) -> None:
-        self._screen = StepScreen(parts.context, parts.mixer.slots.array[0], parts.progress)
+    def __init__(self, components: WorkerComponents) -> None:
+        self._screen = StepScreen(
+            components.context, components.mixer.slots.array[0], components.progress
+        )
         self._skipped_steps = 0
         gossip = EdgeGossip(
-            parts.context,
-            parts.mixer,
-            parts.peers,
+            components.context,
+            components.mixer,
+            components.peers,
             self._checked_weight,
             self._is_resting,
             self._screen.exchanging,
-            parts.wait,
-            Tensors(parts.settings.shapes),
+            components.wait,
+            Tensors(components.settings.shapes),
         )
-        parts.wait.exchanges = gossip
-        parts.context.staleness.is_mixing = gossip.is_mixing
+        components.wait.exchanges = gossip
+        components.context.staleness.is_mixing = gossip.is_mixing
         self._encoding = EdgeEncoding(gossip=gossip)
-        super().__init__(parts, gossip, self._encoding)
+        super().__init__(components, gossip, self._encoding)
         self.events = GossipEvents(gossip, self.reductions, lambda: self.is_joining)
 
     def start(self) -> None:
@@ -75,7 +77,7 @@ class GossipMethod(WholeModels):
             self.exchanges.repair(peer)
 
     def poll(self) -> None:
-        progress = self.parts.progress
+        progress = self.components.progress
         if not progress.batch_share and progress.training.ahead != self._skipped_steps:
             self._skipped_steps = progress.training.ahead  # in which no contact was due
             self.exchanges.follow_neighbours()
@@ -111,7 +113,7 @@ class GossipMethod(WholeModels):
         return self.weight()
 
     def _weight_factor(self) -> float:
-        return relative_weight(self.parts.progress, self.context.limits.weighs_by_speed)
+        return relative_weight(self.components.progress, self.context.limits.weighs_by_speed)
 
     def _is_resting(self) -> bool:
         """Return whether this worker opens no exchange now.
@@ -120,7 +122,7 @@ class GossipMethod(WholeModels):
         """
         if self.context.staleness.is_behind:
             return True
-        has_ended = self.parts.progress.ended and not self.context.is_leaving
+        has_ended = self.components.progress.ended and not self.context.is_leaving
         return has_ended or self.is_joining or self._expects_restored or self.meetings.is_open
 
     def exchanges_made(self) -> float:

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from decent.worker.means.merges import FinalAllReduces
-from decent.worker.slots import SLICE, Array
+from decent.worker.slots import MAX_SPAN, Array
 
 
 class MeanModel:
@@ -15,22 +15,22 @@ class MeanModel:
 
     @property
     def step(self) -> int:
-        """The present step if `pieces` has the mean after it, and else 0.
+        """The present step if `spans` has the mean after it, and else 0.
 
-        It is minus that step if this worker was left out of its meeting, or if continuous means
-        need one.
+        It is minus that step if this worker was left out of its meeting, or if the default
+        method needs one.
         """
         step = self._meetings.progress.step
         if self._meetings.has_failed:
             return -step
         return 0 if self._meetings.result is None else step
 
-    def pieces(self) -> Iterator[tuple[int, Array]]:
-        """Yield each piece of the model with its start."""
+    def spans(self) -> Iterator[tuple[int, Array]]:
+        """Yield each span of the model with its start."""
         result = self._meetings.result
         vector = self._meetings.parameters if result is None else result
-        for start in range(0, vector.size, SLICE):
-            yield start, vector[start : start + SLICE]
+        for start in range(0, vector.size, MAX_SPAN):
+            yield start, vector[start : start + MAX_SPAN]
 
     def write_to(self, memory: Array) -> None:
         """Put the model into `memory`, where it stays. It is not spare any more."""
@@ -38,7 +38,7 @@ class MeanModel:
         if self._meetings.result is memory:
             return
         self._reductions.vacate(memory, keeps_result=True)
-        for start, values in self.pieces():
+        for start, values in self.spans():
             memory[start : start + values.size] = values
 
     def flush(self, within_s: float) -> None:

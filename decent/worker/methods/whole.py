@@ -6,7 +6,7 @@ from decent.schedule import EVERYONE, Never, takes_means
 from decent.worker.codes.mean_chunks import MeanEncoding
 from decent.worker.means.intervals import PeriodicAveraging
 from decent.worker.means.reduction import FIRST_MEAN, TreeAllReduce
-from decent.worker.methods.base import LEAST_WEIGHT, AveragingMethod, WorkerParts
+from decent.worker.methods.base import LEAST_WEIGHT, AveragingMethod, WorkerComponents
 from decent.worker.pairs.exchanges import PairExchanges
 from decent.worker.peers.departure import Departure
 from decent.worker.peers.download import ParameterDownload, send_parameters
@@ -28,25 +28,25 @@ class WholeModels(AveragingMethod):
 
     def __init__(
         self,
-        parts: WorkerParts,
+        components: WorkerComponents,
         exchanges: EdgeExchanges | None = None,
         encoding: MeanEncoding | None = None,
     ) -> None:
-        context = parts.context
-        slots = parts.mixer.slots
+        context = components.context
+        slots = components.mixer.slots
         means = PeriodicAveraging(
             context,
-            parts.graph,
-            parts.peers,
-            codec=parts.settings.codec,
+            components.graph,
+            components.peers,
+            codec=components.settings.codec,
             slots=slots,
-            batch_share=lambda: parts.progress.batch_share,
-            divides_batches=lambda: parts.progress.divides_batches,
+            batch_share=lambda: components.progress.batch_share,
+            divides_batches=lambda: components.progress.divides_batches,
         )
-        if takes_means(parts.schedule):
+        if takes_means(components.schedule):
             means.begin_reporting()
-        exchanges = exchanges or PairExchanges(context, parts.mixer, parts.peers)
-        super().__init__(parts, exchanges, means, lambda: encoding or MeanEncoding())
+        exchanges = exchanges or PairExchanges(context, components.mixer, components.peers)
+        super().__init__(components, exchanges, means, lambda: encoding or MeanEncoding())
         self.download: ParameterDownload | None = None
 
     @property
@@ -58,10 +58,10 @@ class WholeModels(AveragingMethod):
         self.download = ParameterDownload(
             self.slots,
             self.context,
-            self.parts.peers,
+            self.components.peers,
             self._on_downloaded,
             from_all=self._are_models_close and self.reductions.returned,
-            in_turns=self.parts.settings.heals and self.reductions.returned,
+            in_turns=self.components.settings.heals and self.reductions.returned,
         )
 
     def skip_download(self) -> None:
@@ -69,9 +69,9 @@ class WholeModels(AveragingMethod):
 
     def _on_downloaded(self, vector: Array, steps: int) -> None:
         self.download = None
-        state = self.parts.dynamics.initial(vector)
+        state = self.components.dynamics.initial(vector)
         if self.is_joining:
-            self.parts.on_model(steps, state)
+            self.components.on_model(steps, state)
             self.start()
         else:
             self.slots.replace(state, self.context.time, self.context.keep_alive)
@@ -79,15 +79,15 @@ class WholeModels(AveragingMethod):
 
     def _replace_stale_model(self) -> None:
         """Read a peer's model while this one is behind, if no exchange or mean can help it."""
-        schedule = self.parts.schedule
+        schedule = self.components.schedule
         staleness = self.context.staleness
         if self._has_weights or takes_means(schedule) or isinstance(schedule, Never):
             return
-        if self.parts.progress.ended or self.meetings.is_open or not staleness.is_behind:
+        if self.components.progress.ended or self.meetings.is_open or not staleness.is_behind:
             self.download = None
         elif self.download is None and staleness.lag > 1:
             self.download = ParameterDownload(
-                self.slots, self.context, self.parts.peers, self._on_downloaded
+                self.slots, self.context, self.components.peers, self._on_downloaded
             )
 
     def _is_either_behind(self, peer: int) -> bool:
@@ -107,7 +107,9 @@ class WholeModels(AveragingMethod):
 
     def _weight_factor(self) -> float:
         """Return how much this worker's model counts for its speed, or its part of the batch."""
-        return self.parts.progress.batch_share if takes_means(self.parts.schedule) else 1.0
+        return (
+            self.components.progress.batch_share if takes_means(self.components.schedule) else 1.0
+        )
 
     def weight(self) -> float:
         if self.is_joining or self.is_left_out:

@@ -25,6 +25,6 @@ generation number, which the reader checks after reading. If memory cannot be sh
 goes through sockets.
 
 Each value is read from memory once. Memory limits the speed of an exchange on one machine, not
-arithmetic. So a chunk is decoded, subtracted, checked and added in blocks that fit into the
-processor's cache. If a later block is not finite, the earlier ones are subtracted again.
+arithmetic. So a chunk is decoded, subtracted, checked and added in tiles that fit into the
+processor's cache. If a later tile is not finite, the earlier ones are subtracted again.
 """

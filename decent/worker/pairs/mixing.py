@@ -13,13 +13,13 @@ from decent.errors import ProtocolError, RuntimeFault
 from decent.worker.codes.codecs import Codec, EncodedChunk, as_values
 from decent.worker.context import Context
 from decent.worker.pace import RateMeter
-from decent.worker.slots import SLICE, Array, Slots
+from decent.worker.slots import MAX_SPAN, Array, Slots
 from decent.worker.stored_fields import Checkpointed
 from decent.worker.wire import messages as m
 
 Mix = Sequence[float]
 Compute = Callable[[slice, Array], None]
-"""takes a block of a chunk, and writes that block of a difference to an array"""
+"""takes a tile of a chunk, and writes that tile of a difference to an array"""
 ROUNDING = 1.001
 """tolerance of the clipping bound, so that a clipped difference is not clipped again"""
 MEASURED = 8
@@ -123,7 +123,7 @@ class ChunkMixer(Checkpointed):
         if self.is_exact:  # the payload is the difference that the peer has mixed
             sent = as_values(payload, size, self._dtype)
             if packet.check is not None and not self.codec.clip:  # nothing will change it
-                return self._mix_chunk(packet, sent, lambda block, out: None, mix, ours, sign=-1.0)
+                return self._mix_chunk(packet, sent, lambda tile, out: None, mix, ours, sign=-1.0)
             difference = self._difference[:size]
             return self._mix_chunk(packet, difference, partial(_copy, sent), mix, ours, sign=-1.0)
         assert ours is not None
@@ -173,8 +173,8 @@ class ChunkMixer(Checkpointed):
         `compute` fills `difference` from the packet's payload. Return its squared norm.
         """
 
-        def read(block: slice) -> None:
-            compute(block, difference[block])
+        def read(tile: slice) -> None:
+            compute(tile, difference[tile])
             if not packet.intact():
                 raise PayloadOverwritten
 
@@ -229,9 +229,9 @@ class ChunkMixer(Checkpointed):
 
     def check(self, values: Array) -> None:
         """Stop this worker if its own `values` are not finite."""
-        for start in range(0, values.size, SLICE):
+        for start in range(0, values.size, MAX_SPAN):
             self.context.keep_alive()
-            if not np.isfinite(values[start : start + SLICE]).all():
+            if not np.isfinite(values[start : start + MAX_SPAN]).all():
                 self.context.fail_diverged()
                 return
 
@@ -251,9 +251,9 @@ class ChunkMixer(Checkpointed):
         self._agreed.pop(peer, None)
 
 
-def _subtract(theirs: EncodedChunk, ours: EncodedChunk, block: slice, out: Array) -> None:
-    np.subtract(theirs.part(block), ours.part(block), out=out)
+def _subtract(theirs: EncodedChunk, ours: EncodedChunk, tile: slice, out: Array) -> None:
+    np.subtract(theirs.values_in(tile), ours.values_in(tile), out=out)
 
 
-def _copy(values: Array, block: slice, out: Array) -> None:
-    out[:] = values[block]
+def _copy(values: Array, tile: slice, out: Array) -> None:
+    out[:] = values[tile]

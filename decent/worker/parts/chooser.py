@@ -184,7 +184,7 @@ class PartChooser:
         sizes = self.sizes_at(step)
         return sizes[self._me] / (sum(sizes) or 1) if self._me < len(sizes) else 0.0
 
-    def slice_at(self, step: int) -> BatchSlice:
+    def bounds_at(self, step: int) -> BatchSlice:
         share = self.share_at(step)
         grid = self.grid
         if self._stage in (PartStage.OBSERVING, PartStage.WHOLE):

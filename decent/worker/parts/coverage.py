@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from itertools import pairwise
 
 from decent.worker.parts.slices import BatchSlice
-from decent.worker.wire.messages import Slices
+from decent.worker.wire.messages import TrainedItems
 
 TOLD = 4
 """A report has so many of a worker's latest parts, so that few are missed between two reports."""
@@ -14,16 +14,16 @@ class Coverage:
     """The parts of all workers, as far as worker `me` has heard of them."""
 
     def __init__(self, me: int) -> None:
-        self.latest: tuple[Slices, ...] = ()
+        self.latest: tuple[TrainedItems, ...] = ()
         """of this worker"""
         self.first_step: int | None = None
         """the first one on which this worker has trained"""
         self._me = me
-        self._known: dict[tuple[int, int], Slices] = {}  # by worker and first step
+        self._known: dict[tuple[int, int], TrainedItems] = {}  # by worker and first step
 
     def on_step(self, step: int, own: BatchSlice, items: int, steps: int = 1) -> None:
         """Note this worker's part of so many `items`, in the `steps` from `step` on."""
-        new = Slices(step, step + steps, round(own.low * items), round(own.high * items))
+        new = TrainedItems(step, step + steps, round(own.low * items), round(own.high * items))
         earlier = [*self.latest]
         if earlier and earlier[-1][1:] == (step, new.low, new.high):
             new = new._replace(start=earlier.pop().start)
@@ -32,7 +32,7 @@ class Coverage:
         if self.first_step is None:
             self.first_step = step
 
-    def hear(self, worker: int, reported: Iterable[Slices]) -> None:
+    def hear(self, worker: int, reported: Iterable[TrainedItems]) -> None:
         for each in reported:
             key = worker, each.start
             self._known[key] = max(each, self._known.get(key, each))
@@ -41,7 +41,7 @@ class Coverage:
         """Return the share of the items of these `steps` that nobody has taken."""
         waiting = sorted(self._known.values(), reverse=True)
         changes = {step for each in waiting for step in each[:2] if step in steps}
-        present: list[Slices] = []
+        present: list[TrainedItems] = []
         missing = 0
         for start, stop in pairwise(sorted({steps.start, steps.stop, *changes})):
             while waiting and waiting[-1].start <= start:

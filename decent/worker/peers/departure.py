@@ -5,7 +5,7 @@ These are exchanges like all others, so the sum over all workers does not change
 half of what only this worker had is at the neighbour; with k neighbours, 2⁻ᵏ of it leaves with the
 worker.
 
-With continuous means there are no exchanges: the worker sends what is left of its changes.
+With the default method there are no exchanges: the worker sends what is left of its changes.
 """
 
 import math

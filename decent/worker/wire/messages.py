@@ -183,7 +183,7 @@ MAX_ITEM_LENGTH = 256
 class Tenure(NamedTuple):
     """How long a worker has kept up, and its request for a state (see `fast_forward`).
 
-    It has kept up with the run `since` that step; `NOT_YET` while it catches up. Then it may hold
+    It has kept up with the run `since` that step; `NOT_YET` during a fast-forward. Then it may hold
     the state of the step `stored`. Its latest `request` asks the worker `source` for an `item` of
     the step `at`, or of a later one, from the byte `offset` on.
     """
@@ -197,7 +197,7 @@ class Tenure(NamedTuple):
     offset: Count = 0
 
 
-class Slices(NamedTuple):
+class TrainedItems(NamedTuple):
     """A worker has trained on the items `low` to `high` of the steps `start` to `stop`.
 
     The upper ends do not belong to it.
@@ -215,14 +215,14 @@ class PartStage(IntEnum):
     OBSERVING = 0
     DIVIDING = 1
     WHOLE = 2
-    CATCHING_UP = 3
+    CATCHING_UP = 3  # during a fast-forward
     ENDED = 4
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True):
     """A worker's part of each batch when it runs an unmodified script (see `worker.parts`).
 
-    It trains on this `share` of a step's samples, and on none while it catches up. Its first step
+    It trains on this `share` of a step's samples, and on none during a fast-forward. Its first step
     took `first_s`, and `rate` is its script's learning rate. If it `is_whole`, steps cannot be
     divided, and each worker has other samples. By its peers' reports, it is so many steps `behind`.
     Only the worker that chooses the parts sends `divisions`, with their `version`. `last_step` is
@@ -245,11 +245,11 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     facts: StepFacts | None = None
     shared: Annotated[tuple[SharedValue, ...], msgspec.Meta(max_length=MAX_CLAIMS)] = ()
     restore: Restore = Restore()
-    trained: Annotated[tuple[Slices, ...], msgspec.Meta(max_length=MAX_CLAIMS)] = ()
+    trained: Annotated[tuple[TrainedItems, ...], msgspec.Meta(max_length=MAX_CLAIMS)] = ()
     tenure: Tenure = Tenure()
 
     def is_due_before(self, step: int) -> bool:
-        """Return whether the worker is still catching up, but is due to train before `step`."""
+        """Return whether the worker still fast-forwards, but is due to train before `step`."""
         if self.share or len(self.claims) < 2:
             return False
         return self.claims[-1].weight > 0 and self.claims[-1].step < step
@@ -643,7 +643,7 @@ class Partial(WithVerdict, frozen=True):
     weight: Weight
 
 
-class Result(WithVerdict, frozen=True):
+class Averaged(WithVerdict, frozen=True, tag="result"):
     """Gives the children one chunk of the mean of all workers, except the dead ones in `of`."""
 
     chunk: Count
@@ -828,9 +828,9 @@ class Missing(ContinuousMessage, frozen=True):
 
 
 class Read(ContinuousMessage, frozen=True):
-    """Requests a slice of the common model from a peer, during a model download.
+    """Requests a span of the common model from a peer, during a model download.
 
-    `begins` is true until the first slice has arrived.
+    `begins` is true until the first span has arrived.
     """
 
     chunk: Count
@@ -839,7 +839,7 @@ class Read(ContinuousMessage, frozen=True):
 
 
 class Values(ContinuousMessage, frozen=True):
-    """A slice of the common model at version `mark`, as integers of 32 or 64 bits."""
+    """A span of the common model at version `mark`, as integers of 32 or 64 bits."""
 
     chunk: Count
     asked_s: Real
@@ -924,7 +924,7 @@ class Memo(Message, frozen=True):
     hops: Hops = 0
 
 
-Coded = (Request, Reply, Rounded, Partial, Result, Update, Proposal, Values, Mix, Parcel, Memo)
+Coded = (Request, Reply, Rounded, Partial, Averaged, Update, Proposal, Values, Mix, Parcel, Memo)
 WithPayload = (*Coded, Shown)
 SideChannel = (Beat, Taken, Status, Delivered)
 """small messages that measure the round trip. They have their own connection, so that they do not

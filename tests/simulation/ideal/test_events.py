@@ -43,10 +43,10 @@ class Later(Late):
 
 
 class Halved(Poisson):
-    """A schedule that offers its contacts in blocks."""
+    """A schedule that offers its contacts in arrays."""
 
-    def blocks(self, view: View) -> Any:
-        return ((times[::2], peers[::2]) for times, peers in super().blocks(view))
+    def contact_arrays(self, view: View) -> Any:
+        return ((times[::2], peers[::2]) for times, peers in super().contact_arrays(view))
 
 
 def parted(events: Events, workers: int) -> list[list[tuple[float, int]]]:

@@ -95,7 +95,7 @@ class LearnableParameters:
         return access_tensors([self.ordered[k].data for k in numbers], action, values)
 
     def read_into(self, vector: Vector) -> None:
-        for number, values in enumerate(self.layout.parts(vector)):
+        for number, values in enumerate(self.layout.flat_views(vector)):
             torch.from_numpy(values).copy_(self.access(range(number, number + 1), READ, None))
 
     def wait_for_device(self) -> bool:

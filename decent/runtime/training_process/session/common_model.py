@@ -132,7 +132,7 @@ class CommonModelAccess:
         `training` is what this worker has last reported of its progress.
         """
         if self.keeps_common_model:
-            return self._read_pieces()
+            return self._read_spans()
         slots = system_on(self._spec.dynamics, self._spec.topology).slots
         if ANCHOR not in slots and self._spec.settings.shares_progress:
             return self._mean_of_all_models(training)
@@ -161,17 +161,17 @@ class CommonModelAccess:
                 time.sleep(POLL_S)
         if self.met_step < 0:
             say(f"worker {self._world.me}: it has missed the mean, so averaged() has its own model")
-        return self._read_pieces()
+        return self._read_spans()
 
-    def _read_pieces(self) -> Vector:
-        """Return the common model of continuous means, or the result of a meeting."""
+    def _read_spans(self) -> Vector:
+        """Return the common model of the default method, or the result of a meeting."""
         self._communicator.send(commands.AskForCommonModel())
         common: Vector = np.empty_like(self._shared.state[0])
         filled = 0
         while filled < len(common):
-            piece = self._communicator.wait_for(answers.CommonPiece)
-            if piece.start == filled:  # others are left from a call that was interrupted
-                values = np.frombuffer(piece.values, common.dtype)
+            span = self._communicator.wait_for(answers.CommonSpan)
+            if span.start == filled:  # others are left from a call that was interrupted
+                values = np.frombuffer(span.values, common.dtype)
                 common[filled : filled + len(values)] = values
                 filled += len(values)
         return common

@@ -127,7 +127,7 @@ class PeerSession(Session):
             if len(optimizers) == 1:
                 self._model_sync.use_one_pass()
         is_continuous = isinstance(spec.schedule, Continuous)
-        # With continuous means it is nearly the merged model, and a large one takes long to write.
+        # With the default method it is nearly the merged model, and a large one is slow to write.
         is_large = shared.state[0].nbytes > configured.WHOLE_MERGE_BYTES[False]
         self.saves_own_model = not (is_continuous and is_large)
         uses_writes = system.at_means or is_continuous
@@ -319,7 +319,7 @@ class PeerSession(Session):
         """Return each parameter's values in the shared vector, by the parameter's `id`."""
         layout = self._model_sync.layout
         parameters = self._model_sync.parameters.values()
-        found = zip(parameters, layout.parts(self.shared.state[0]), layout.shapes, strict=True)
+        found = zip(parameters, layout.flat_views(self.shared.state[0]), layout.shapes, strict=True)
         return {id(each): torch.from_numpy(flat).view(shape) for each, flat, shape in found}
 
     def leave(self, within_s: float) -> list[int]:
