@@ -9,7 +9,7 @@ from torch import nn
 
 from decent.user_scripts.evaluation import DividedEvaluation
 from decent.user_scripts.model import ScriptModel
-from decent.worker.parts.slices import WHOLE
+from decent.worker.parts.bounds import WHOLE
 
 
 def announcement(model: nn.Sequential) -> object:

@@ -16,9 +16,9 @@ from decent.system import LINUX
 from decent.user_scripts.agreement import StepAgreement
 from decent.user_scripts.loaders.passes import LoaderTracker
 from decent.user_scripts.loaders.samplers import width_of
+from decent.worker.parts.bounds import WHOLE, PartSizes
 from decent.worker.parts.chooser import PartChooser, TimedStep
 from decent.worker.parts.positions import PeerPosition
-from decent.worker.parts.slices import WHOLE, PartSizes
 from decent.worker.wire.messages import Offer, Part, StepFacts
 
 STEPS = 200

@@ -12,8 +12,8 @@ from real.test_hosts import run_of, start_host
 
 from decent.launcher.rendezvous import RendezvousAddress
 from decent.user_scripts.training import overlap
+from decent.worker.parts.bounds import PartSizes
 from decent.worker.parts.chooser import PartChooser, TimedStep
-from decent.worker.parts.slices import PartSizes
 from decent.worker.wire.messages import Offer
 
 STEPS = 600

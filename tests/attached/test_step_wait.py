@@ -15,16 +15,22 @@ from decent.runtime.training_process import async_model_sync
 async_model_sync.copies_for = lambda *_: async_model_sync.NoCopies()
 """
 SCRIPT = f"""
-import time, torch
+import pathlib, time, torch
 
 # Neither the parts nor the awaited peers are to depend on the load of this machine.
 from decent.worker.parts.times import StepTimes
 from decent.worker.wire.messages import StepCost
 StepTimes.pace = lambda self: StepCost(0, 10**6)
+def step_of_last_worker():
+    logs = pathlib.Path(__file__).parent.glob("run/workers/*/log.txt")
+    return min(each.read_text().count("WEIGHTS") for each in logs)
+
 torch.manual_seed(0)
 model = torch.nn.Linear(256, 1, bias=False)
 optimizer = torch.optim.SGD(model.parameters(), 0.001)
-for x in torch.utils.data.DataLoader(torch.randn(24 * {STEPS}, 256), 24):
+for step, x in enumerate(torch.utils.data.DataLoader(torch.randn(24 * {STEPS}, 256), 24)):
+    while step_of_last_worker() < step - 1:  # a worker that is far ahead would not wait
+        time.sleep(0.01)
     time.sleep(0.15)
     optimizer.zero_grad()
     model(x).mean().backward()

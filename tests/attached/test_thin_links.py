@@ -54,7 +54,7 @@ def test_the_saved_model_is_the_merge_and_has_the_training(averaging: str, tmp_p
     gained = math.log(10) - torch.load(tmp_path / "loss.pt")
     summary = read_json(tmp_path / "run/summary.json")
     assert not summary["notices"]
-    assert ("factors" in summary["account"]) == (averaging == "gossip")
+    assert "factors" in summary["account"]
     assert summary["workers"][0]["bytes"]["sent"] < 384 * 384  # 8 bits for each value
     subprocess.run([sys.executable, "train.py", "save", "alone"], cwd=tmp_path, check=True)
     assert gained > 0.75 * (math.log(10) - torch.load(tmp_path / "loss.pt"))

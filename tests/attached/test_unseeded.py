@@ -1,5 +1,6 @@
 """Generators without a seed give all workers one split, and each its own augmentations."""
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -137,9 +138,9 @@ def test_no_augmentation_repeats_in_processes_that_import_the_script(project: Pr
 @pytest.mark.long
 @pytest.mark.real
 def test_a_resumed_run_has_its_split(project: Project) -> None:
-    both = Comparison(project, SOURCES + "toy.note(split=draw())\n" + press_ctrl_c_at(20) + PLAIN)
-    both.stop_and_resume(2)
-    first, *others = both.together.noted("split")
+    script = SOURCES + "print('split', draw())\n" + press_ctrl_c_at(20) + PLAIN
+    Comparison(project, script).stop_and_resume(2)
+    first, *others = re.findall("^split .*", project.run.log(0) + project.run.log(1), re.MULTILINE)
     assert others == [first] * 3
 
 
