@@ -107,7 +107,7 @@ def cluster(
     `near`, workers read each other's values, as on one machine. `options` are those of `Cluster`:
     learner, paces, weights, faults, merge. A graph that `heals` closes its gaps, and `rejoin` can
     add workers to it, up to so many `places`. A model that is behind has the weight 0 only with
-    `shares_progress` or continuous means; otherwise the plain sum of the models is conserved.
+    `shares_progress` or the default method; otherwise the plain sum of the models is conserved.
     With the `shapes` of the model's tensors, gossip can send low-rank factors.
     """
     if initial is None:

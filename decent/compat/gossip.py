@@ -74,14 +74,14 @@ def from_7(tree: Tree) -> Tree:
 
 
 def from_5(tree: Tree) -> Tree:
-    """Upgrade from format 5: continuous means had no dense code, and held no updates."""
+    """Upgrade from format 5: the default method had no dense code, and held no updates."""
     if not _has_continuous_means(tree):
         return tree
     return _with_defaults(tree, "means", {"dense pieces": False, "held": []})
 
 
 def from_4(tree: Tree) -> Tree:
-    """Upgrade from format 4: continuous means had no drift correction, and no collectors."""
+    """Upgrade from format 4: the default method had no drift correction, and no collectors."""
     if not _has_continuous_means(tree):
         return tree
     return _with_defaults(tree, "means", {"drifts": False, "aside": [], "proposed": [], "sums": []})

@@ -198,7 +198,7 @@ class ExchangeTable(Strict, frozen=True):
     """Upload limit per worker and second, such as "20Mbit" or "2.5MB". Headers do not count."""
     clip: Amount = 0.0
     """Clipping radius against faulty workers; 0 turns it off. It limits how far a pairwise exchange
-    moves a model. Whole means give less weight to models outside it. Not for ideal and round-based
+    moves a model. Periodic means give less weight to models outside it. Not for ideal and round-based
     methods."""
     max_open: Count = 4
     """Maximum number of exchanges of whole models in flight per worker. Not for ideal and
@@ -533,7 +533,7 @@ class Config(Strict, frozen=True):
 
     @property
     def can_wait(self) -> bool:
-        """True for continuous means, and for gossip with its default schedule and rate."""
+        """True for all-to-all averaging, and for gossip with its default schedule and rate."""
         own = self._averaging_keys().keys() - {*self.defaulted}
         has_times = any(key.startswith("schedule.") or key in _averaging.RATES for key in own)
         return self.schedule.name == "continuous" or (self.averaging == "gossip" and not has_times)

@@ -58,7 +58,7 @@ SCHEDULES_OF_ALL = ("continuous", "everyone")
 OPTIONS_FOR_ALL: Keys = {"schedule.every": 10, "dynamics.momentum": 0.5}
 """the default options of "everyone" and "diloco\""""
 MOST_CONNECTED = 16
-"""the largest run in which all workers are connected to each other, for whole means or "once\""""
+"""the largest run in which all workers are connected to each other, for periodic means or "once\""""
 
 MOST_CIRCULANT = 64
 """Beyond so many workers, two rings in different orders mix faster than a ring with chords."""
@@ -204,7 +204,7 @@ def fill_in_defaults(
 
 
 def _fits_continuous(keys: Keys, workers: int | None, method: str) -> bool:
-    """Return whether the settings allow the default method, continuous means. Options of periodic
+    """Return whether the settings allow the default, all-to-all averaging. Options of periodic
     averaging, an incomplete graph or too many workers rule it out."""
     fitting = ("averaging", *OPTIONS_OF_CONTINUOUS, "topology.name", "exchange.codec")
     return (
@@ -401,7 +401,7 @@ def _check_sign(keys: Keys, method: str) -> None:
 
 
 def _check_continuous(keys: Keys, defaulted: Collection[str]) -> None:
-    """Raise ConfigError for a key that continuous means would ignore."""
+    """Raise ConfigError for a key that all-to-all averaging would ignore."""
     for key in (*RATES, "exchange.codec", "exchange.clip"):
         if key in keys and key not in defaulted and keys[key] != CONTINUOUS.get(key):
             raise ConfigError(

@@ -30,7 +30,7 @@ from decent.worker import Limits, spanning_trees
 from decent.worker.codes import codecs, dense, sparse
 from decent.worker.codes.codecs import Codec
 from decent.worker.continuous import budget, sender
-from decent.worker.means.intervals import PARTS
+from decent.worker.means.intervals import FRAGMENTS
 
 MEASURING_S = 2.0
 """how long steps are measured"""
@@ -38,7 +38,7 @@ MAX_STEPS = 50
 """how many steps are measured at most"""
 SAMPLE = 1 << 16
 """values that are encoded to find the size of a message"""
-TRIPS = 2 * PARTS
+TRIPS = 2 * FRAGMENTS
 """messages that follow each other in a mean: four for each part, and two parts at a time"""
 
 

@@ -24,7 +24,7 @@ from decent.runtime.world import World
 from decent.user_scripts import hooks, limits, main_process
 from decent.user_scripts.files import OwnFiles
 from decent.user_scripts.script import ScriptObserver
-from decent.worker.parts.slices import BatchSlice
+from decent.worker.parts.bounds import PartBounds
 
 FRAMEWORKS = {
     "transformers.trainer": "transformers",
@@ -111,7 +111,7 @@ def attach(world: World) -> ScriptObserver | None:
     if "most" in world.limits:
         most = world.limits["most"]
         start = world.me % world.n / world.n
-        script.loaders.fitting = world.limits["first_pass"], BatchSlice(start, start, least=most)
+        script.loaders.fitting = world.limits["first_pass"], PartBounds(start, start, least=most)
     if "world" in names:
         world.asked_for_rank.append("decent.world")
     world.on_own_gossip.append(script.on_own_gossip)

@@ -21,7 +21,7 @@ def follow_environment() -> None:
     loaded = [sys.modules[name] for name in SETTINGS if name in sys.modules]
     kind: Any = type(os.environ)
 
-    class Environment(kind):  # type: ignore[misc]
+    class CompilerEnvironment(kind):  # type: ignore[misc]
         def __setitem__(self, name: str, value: str) -> None:
             before = {each: _read_defaults(each) for each in loaded if _reads(each, name)}
             super().__setitem__(name, value)
@@ -30,7 +30,7 @@ def follow_environment() -> None:
                     if isinstance(new, int | float | str | None) and new != old.get(key):
                         setattr(module, key, new)
 
-    os.environ.__class__ = Environment
+    os.environ.__class__ = CompilerEnvironment
 
 
 def _reads(module: ModuleType, variable: str) -> bool:

@@ -77,7 +77,7 @@ def _divide_gpus_of_script(world: World, worker: int, workers: int) -> None:
     choosing = cards.VISIBLE, cards.VISIBLE_FOR_AMD, cards.VISIBLE_FOR_INTEL, cards.BELOW_HIP
     kind: Any = type(os.environ)
 
-    class Environment(kind):  # type: ignore[misc]
+    class GpuEnvironment(kind):  # type: ignore[misc]
         def __setitem__(self, name: str, value: str) -> None:
             chosen = cards.gpus_in(value) if name in choosing else []
             if not chosen or value == self.get(name):
@@ -94,7 +94,7 @@ def _divide_gpus_of_script(world: World, worker: int, workers: int) -> None:
                 value = chosen[worker % len(chosen)]
             super().__setitem__(name, value)
 
-    os.environ.__class__ = Environment
+    os.environ.__class__ = GpuEnvironment
 
 
 def before_import_of_torch(world: World, call: Callable[[], None]) -> None:
@@ -131,7 +131,7 @@ def _expose_ranks_on_demand(variables: Mapping[str, str], asked: list[str]) -> N
     """
     kind: Any = type(os.environ)
 
-    class Environment(kind):  # type: ignore[misc]
+    class RankEnvironment(kind):  # type: ignore[misc]
         def __getitem__(self, name: str) -> Any:
             if name in variables and name not in self:
                 asked.append(name)
@@ -160,7 +160,7 @@ def _expose_ranks_on_demand(variables: Mapping[str, str], asked: list[str]) -> N
                 self[name] = value
             return self[name]
 
-    os.environ.__class__ = Environment
+    os.environ.__class__ = RankEnvironment
 
 
 def _torchrun_variables(rank: int, size: int, here: Sequence[int]) -> dict[str, str]:

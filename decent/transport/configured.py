@@ -38,7 +38,7 @@ WINDOW = {False: 4, True: 64}
 in the cache and in shared memory; between machines, flow control finds the best number below
 this"""
 WHOLE_MERGE_BYTES = {False: 1 << 26, True: 1 << 16}
-"""the largest model that the final merge of continuous means sends whole, on one machine and
+"""the largest model that the final merge of the default method sends whole, on one machine and
 between machines or with a limited bandwidth"""
 RETRY_LEAST_S = {False: 0.25, True: 0.4}
 """the shortest time before a message is repeated. TCP itself may pause for 0.2 s and a round trip

@@ -22,7 +22,7 @@ from decent.runtime.training_process.session import PeerSession
 from decent.user_scripts.fast_forward.handover import decode, encode
 from decent.user_scripts.random_numbers import GENERATORS, random_digests
 from decent.worker import memos
-from decent.worker.parts.slices import BatchSlice
+from decent.worker.parts.bounds import PartBounds
 
 Batch = Mapping[str, Any]
 Compute = Callable[[Batch], Any]
@@ -52,7 +52,7 @@ class DividedEvaluation:
         self._sent: dict[int, int] = {}  # how many of the own results each peer was sent
         self._position = 0  # in the script's pass
 
-    def compute_part(self, batches: Collection[Batch], part: BatchSlice, compute: Compute) -> None:
+    def compute_part(self, batches: Collection[Batch], part: PartBounds, compute: Compute) -> None:
         """Compute this worker's `part` of the `batches`, as long as the results can be shared."""
         start_s = time.perf_counter()
         own = range(len(batches))[part.to_indices(len(batches))]

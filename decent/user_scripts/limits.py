@@ -17,7 +17,7 @@ from decent.files.records import PartLimits, WorkerStatus
 from decent.files.worker_log import say
 from decent.runtime.shared.processes import FAILED
 from decent.runtime.world import World
-from decent.worker.parts.slices import PartSizes
+from decent.worker.parts.bounds import PartSizes
 
 CEILING = 7 / 8
 """Parts stay below this share of a size for which memory was lacking."""

@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from decent.worker.parts.bounds import PartSizes
 from decent.worker.parts.chooser import PartChooser, TimedStep
 from decent.worker.parts.positions import PeerPosition
-from decent.worker.parts.slices import PartSizes
 from decent.worker.wire.messages import Offer
 
 

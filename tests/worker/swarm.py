@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from decent.testing import Cluster
 from decent.worker import Worker
+from decent.worker.parts.bounds import PartSizes
 from decent.worker.parts.chooser import PartChooser, TimedStep
 from decent.worker.parts.positions import PeerPosition
-from decent.worker.parts.slices import PartSizes
 from decent.worker.wire.messages import Offer
 
 POLL_S = 0.2

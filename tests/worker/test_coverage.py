@@ -5,13 +5,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decent.worker.parts.bounds import PartSizes
 from decent.worker.parts.coverage import Coverage
-from decent.worker.parts.slices import PartSizes
 
-slices = st.none() | st.sampled_from([(0, 4), (4, 4), (2, 5), (0, 8)])
+bounds = st.none() | st.sampled_from([(0, 4), (4, 4), (2, 5), (0, 8)])
 
 
-@given(st.lists(st.tuples(slices, slices, slices), min_size=2), st.integers(0, 1))
+@given(st.lists(st.tuples(bounds, bounds, bounds), min_size=2), st.integers(0, 1))
 def test_overlaps_do_not_hide_gaps(
     steps: list[tuple[tuple[int, int] | None, ...]], first: int
 ) -> None:

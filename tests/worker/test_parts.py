@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decent.worker.parts.bounds import PartSizes
 from decent.worker.parts.chooser import PartChooser, TimedStep
 from decent.worker.parts.planner import balance
 from decent.worker.parts.positions import PeerPosition
-from decent.worker.parts.slices import PartSizes
 from decent.worker.wire.messages import Claim, Division, Offer, Part, PartStage, StepCost
 
 from .generated_machines import Machine, Run, compare

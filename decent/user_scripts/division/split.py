@@ -17,9 +17,9 @@ from decent.user_scripts.gossip import KEPT, AttachedGossip
 from decent.user_scripts.loaders.passes import LoaderTracker
 from decent.user_scripts.loaders.usage import LoaderUsage
 from decent.user_scripts.model import ScriptModel
+from decent.worker.parts.bounds import PartSizes
 from decent.worker.parts.chooser import PartChooser
 from decent.worker.parts.positions import PeerPosition
-from decent.worker.parts.slices import PartSizes
 
 LATE_LOADER = 3
 """steps within which a script may yet show that its batches come from a loader"""

@@ -41,7 +41,7 @@ from decent.user_scripts.random_numbers import (
     RandomNumbers,
     SeedLoaderProcess,
 )
-from decent.worker.parts.slices import WHOLE, BatchSlice
+from decent.worker.parts.bounds import WHOLE, PartBounds
 
 RESTART_S = 2.0
 """Loader processes that have started within this time start again, to drop their whole batches."""
@@ -61,7 +61,7 @@ class TrainingPosition(Protocol):
     def is_over(self) -> bool: ...
     @property
     def place(self) -> tuple[int, int]: ...
-    def bounds_of_batch(self, step: int) -> BatchSlice: ...
+    def bounds_of_batch(self, step: int) -> PartBounds: ...
     def repeats(self, step: int) -> bool: ...
     def on_skipped_batches(self, count: int) -> None: ...
     def before_pass(self) -> None: ...
@@ -144,7 +144,7 @@ class LoaderTracker:
         self.begun = 0
         """the number of passes so far"""
         self.beginning = TrainingStart()
-        self.fitting: tuple[int, BatchSlice] | None = None
+        self.fitting: tuple[int, PartBounds] | None = None
         """if whole batches lack memory: the first pass that trains, and a part that fits"""
         self.unsummed: LoaderPass | None = None
         """the pass of the batch whose sums have yet to be completed"""
@@ -194,7 +194,7 @@ class LoaderTracker:
         self._passes.append(began)
         return began
 
-    def undivided_part(self, key: LoaderKey) -> BatchSlice:
+    def undivided_part(self, key: LoaderKey) -> PartBounds:
         """Return the part of a batch that is not divided: all of it, unless memory is lacking."""
         may_train = self.steps is None or any(self.steps.mode) or key in self.trained.by_key
         is_fitted = key[1:] in self.beginning.fitted and may_train and torch.is_grad_enabled()
@@ -489,7 +489,7 @@ class LoaderPass:
         self.unused += torch.is_grad_enabled()
         return batch
 
-    def _part_of_batch(self, number: int) -> BatchSlice:
+    def _part_of_batch(self, number: int) -> PartBounds:
         """Return this worker's part of the batch with this number."""
         steps = self._loaders.steps
         if steps is None or not self.trains or self.source.whole_because:

@@ -14,7 +14,7 @@ import torch
 from torch.utils import data
 
 from decent.learning.fingerprint import fingerprint_of_samples
-from decent.worker.parts.slices import WHOLE, BatchSlice
+from decent.worker.parts.bounds import WHOLE, PartBounds
 
 SHUFFLING = (
     data.DistributedSampler,
@@ -68,7 +68,7 @@ class SamplerProxy:
         part = None if loader.batch_sampler is None else self._part
         return _CollatePart(loader.collate_fn, part)
 
-    def set_part(self, bounds: BatchSlice) -> None:
+    def set_part(self, bounds: PartBounds) -> None:
         """Set the part of each batch that is collated from now on."""
         assert self._part is not None
         self._part.numpy()[:] = bounds
@@ -106,7 +106,7 @@ class _CollatePart:
             return self.collate(samples), fingerprint_of_samples([samples])
         digest = fingerprint_of_samples([samples[0], samples[-1]])
         low, high, rounding, least, unit = self.part.tolist()
-        bounds = BatchSlice(low, high, rounding, int(least), int(unit))
+        bounds = PartBounds(low, high, rounding, int(least), int(unit))
         return self.collate(samples[bounds.to_indices(len(samples))]), digest
 
 

@@ -17,7 +17,7 @@ from decent.user_scripts.fast_forward.past import Past
 from decent.user_scripts.loaders.samplers import width_of
 from decent.user_scripts.losses.tracker import LossTracker
 from decent.user_scripts.sums.passes import PassSums
-from decent.worker.parts.slices import WHOLE, BatchSlice
+from decent.worker.parts.bounds import WHOLE, PartBounds
 
 REMEMBERED = 16
 """loaders that have trained, and parts of each pass"""
@@ -40,7 +40,7 @@ class Cut(NamedTuple):
     """of the whole batch's indices, or of a stream's samples"""
     width: int = 1
     """the values in each sample of the part, after padding"""
-    bounds: BatchSlice = WHOLE
+    bounds: PartBounds = WHOLE
 
 
 class PassCuts:

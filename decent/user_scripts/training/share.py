@@ -8,7 +8,7 @@ from decent.runtime.world import World
 from decent.user_scripts.choice import SplitMode
 from decent.user_scripts.division.split import StepDivision
 from decent.user_scripts.step_size import BatchRateFactor, GradientNorm, OwnRule
-from decent.worker.parts.slices import WHOLE
+from decent.worker.parts.bounds import WHOLE
 
 
 class StepShare:

@@ -32,7 +32,7 @@ from decent.user_scripts.training.joining import join
 from decent.user_scripts.training.overlap import StepOverlap
 from decent.user_scripts.training.share import StepShare
 from decent.user_scripts.training.timing import TrainingTimer
-from decent.worker.parts.slices import NOTHING, WHOLE, BatchSlice
+from decent.worker.parts.bounds import NOTHING, WHOLE, PartBounds
 from decent.worker.wire.messages import StepFacts
 
 LOOK_S = 0.05
@@ -121,7 +121,7 @@ class ScriptTraining:
             return 0, 1
         return self._world.me, max(self._world.n, self._world.me + 1)
 
-    def bounds_of_batch(self, step: int) -> BatchSlice:
+    def bounds_of_batch(self, step: int) -> PartBounds:
         if self.division.way is not SplitMode.BATCH:
             return WHOLE
         if self._is_step_of_checkpoint(step):
@@ -296,7 +296,7 @@ class ScriptTraining:
         return not (self.gossip.keeps_in_step and self.gossip.is_peer_past(worker, self.step))
 
     @property
-    def part_of_evaluation(self) -> BatchSlice | None:
+    def part_of_evaluation(self) -> PartBounds | None:
         """This worker's part of an evaluation's batches; None if it computes all of them."""
         me = self._world.me
         sizes = self._chooser.latest_sizes
@@ -305,7 +305,7 @@ class ScriptTraining:
             return None
         before = sum(size for worker, size in sizes.items() if worker < me)
         total = sum(sizes.values())
-        return BatchSlice(before / total, (before + sizes[me]) / total)
+        return PartBounds(before / total, (before + sizes[me]) / total)
 
     def begin_evaluation(self, label: str) -> DividedEvaluation:
         """Return an evaluation of the script's present model, together with the peers."""

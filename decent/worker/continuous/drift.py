@@ -20,7 +20,7 @@ would slow them down. With it, a worker does this:
 3. Nothing undoes a step that is far too long before it is sent. So such a step is shortened.
 
 Late gradients also bear less of a raised rate, so `learning.scaled_rates` limits it.
-experiments/sites and experiments/niid-bench have the measurements.
+experiments/sites has the measurements.
 
 It gives up the exact sum: changes that are unsent when the correction begins are dropped, and so is
 the excess of a shortened step.

@@ -42,7 +42,7 @@ from decent.worker.means.reductions import AllReduceRounds
 from decent.worker.slots import Array, Slots, copy_in_spans
 from decent.worker.wire import messages as m
 
-PARTS = 16
+FRAGMENTS = 16
 """fragments of a mean, if the model has as many chunks"""
 AHEAD = 2
 """fragments that may be in flight at the same time, so that the links are always in use"""
@@ -90,7 +90,7 @@ class PeriodicAveraging(AllReduceRounds):
     _ended: float = -math.inf  # local time at which the last fragment of a mean was applied
 
     def __post_init__(self) -> None:
-        self.fragments = min(PARTS, self.slots.chunks)
+        self.fragments = min(FRAGMENTS, self.slots.chunks)
         # Two open means of the same fragment would both subtract its deviation.
         self._ahead = min(AHEAD, self.fragments)
         for_differences, for_values = self.codec.for_means

@@ -10,9 +10,9 @@ from statistics import median
 from typing import NamedTuple
 
 from decent.worker.parts.announced import NOBODY, Announced
+from decent.worker.parts.bounds import NOTHING, WHOLE, PartBounds, PartSizes
 from decent.worker.parts.planner import Planner, Sizes, balance, equal_sizes, fits, usual_pace
 from decent.worker.parts.positions import BEHIND_S, SLACK_S, PeerPosition, Positions
-from decent.worker.parts.slices import NOTHING, WHOLE, BatchSlice, PartSizes
 from decent.worker.parts.speedup import Speedup, StepTiming
 from decent.worker.parts.times import StepTimes
 from decent.worker.wire.messages import Claim, Offer, Part, PartStage, Tenure
@@ -184,7 +184,7 @@ class PartChooser:
         sizes = self.sizes_at(step)
         return sizes[self._me] / (sum(sizes) or 1) if self._me < len(sizes) else 0.0
 
-    def bounds_at(self, step: int) -> BatchSlice:
+    def bounds_at(self, step: int) -> PartBounds:
         share = self.share_at(step)
         grid = self.grid
         if self._stage in (PartStage.OBSERVING, PartStage.WHOLE):

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from itertools import pairwise
 
-from decent.worker.parts.slices import BatchSlice
+from decent.worker.parts.bounds import PartBounds
 from decent.worker.wire.messages import TrainedItems
 
 TOLD = 4
@@ -21,7 +21,7 @@ class Coverage:
         self._me = me
         self._known: dict[tuple[int, int], TrainedItems] = {}  # by worker and first step
 
-    def on_step(self, step: int, own: BatchSlice, items: int, steps: int = 1) -> None:
+    def on_step(self, step: int, own: PartBounds, items: int, steps: int = 1) -> None:
         """Note this worker's part of so many `items`, in the `steps` from `step` on."""
         new = TrainedItems(step, step + steps, round(own.low * items), round(own.high * items))
         earlier = [*self.latest]

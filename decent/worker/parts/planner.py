@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from statistics import median_low
 from typing import NamedTuple
 
-from decent.worker.parts.slices import PartSizes
+from decent.worker.parts.bounds import PartSizes
 from decent.worker.wire.messages import Offer, StepCost
 
 Sizes = dict[int, int]

@@ -11,7 +11,7 @@ EVEN_COSTS = 1.1
 """Parts are even, unless that makes the largest of equal parts so many times larger."""
 
 
-class BatchSlice(NamedTuple):
+class PartBounds(NamedTuple):
     """A worker's part of a batch, as fractions from 0 to 1.
 
     All workers use the same `rounding` to convert the fractions to multiples of `unit`. A part is
@@ -37,7 +37,7 @@ class BatchSlice(NamedTuple):
         start = max(0, min(start, stop - least))
         return slice(start * self.unit, count if stop == units else stop * self.unit)
 
-    def shrunk(self, count: int) -> BatchSlice:
+    def shrunk(self, count: int) -> PartBounds:
         """Return about three quarters of this part of `count` items, even below `least`.
 
         Two items stay together if one is too few, as it is for batch norm.
@@ -47,8 +47,8 @@ class BatchSlice(NamedTuple):
         return self._replace(high=self.low, least=max(smaller, min(self.least, 2)))
 
 
-WHOLE = BatchSlice()
-NOTHING = BatchSlice(0.0, 0.0)
+WHOLE = PartBounds()
+NOTHING = PartBounds(0.0, 0.0)
 
 
 class PartSizes(NamedTuple):
@@ -79,8 +79,8 @@ class PartSizes(NamedTuple):
         unit = math.gcd(self.items, math.lcm(self.unit, multiple))
         return PartSizes(self.items, unit * math.ceil(self.least / unit), unit, self.scale)
 
-    def cut(self, start: float, size: float, step: int) -> BatchSlice:
+    def cut(self, start: float, size: float, step: int) -> PartBounds:
         """Return the part with `size` items from `start` on, at `step`."""
         rounding = 0.001 + 0.998 * (step * GOLDEN % 1) if self.scale > 1 else 0.499
         high = min(1.0, (start + size) / self.items)
-        return BatchSlice(start / self.items, high, rounding, self.least // self.scale, self.unit)
+        return PartBounds(start / self.items, high, rounding, self.least // self.scale, self.unit)
