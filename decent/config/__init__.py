@@ -198,8 +198,8 @@ class ExchangeTable(Strict, frozen=True):
     """Upload limit per worker and second, such as "20Mbit" or "2.5MB". Headers do not count."""
     clip: Amount = 0.0
     """Clipping radius against faulty workers; 0 turns it off. It limits how far a pairwise exchange
-    moves a model. Periodic means give less weight to models outside it. Not for ideal and round-based
-    methods."""
+    moves a model. Periodic means give less weight to models outside it. Not for ideal and
+    round-based methods."""
     max_open: Count = 4
     """Maximum number of exchanges of whole models in flight per worker. Not for ideal and
     round-based methods."""

@@ -58,7 +58,7 @@ SCHEDULES_OF_ALL = ("continuous", "everyone")
 OPTIONS_FOR_ALL: Keys = {"schedule.every": 10, "dynamics.momentum": 0.5}
 """the default options of "everyone" and "diloco\""""
 MOST_CONNECTED = 16
-"""the largest run in which all workers are connected to each other, for periodic means or "once\""""
+"""the largest run in which each worker is connected to all others, for periodic means or "once\""""
 
 MOST_CIRCULANT = 64
 """Beyond so many workers, two rings in different orders mix faster than a ring with chords."""

@@ -123,8 +123,8 @@ class WorkerFolder:
         self.live = live = live or path
         self.me = me
         self.model = path / "model.safetensors"
-        """its own model before the merge. With the default method, one above 64 MiB is saved only if
-        there was no merge"""
+        """its own model before the merge. With the default method, one above 64 MiB is saved only
+        if there was no merge"""
         self.result = live / "result.json"
         """its part of the summary"""
         self.log = path / "log.txt"
