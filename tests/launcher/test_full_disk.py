@@ -14,10 +14,11 @@ from launcher.two_machines import METHODS, STEPS, TRAINED, Machine
 pytestmark = pytest.mark.real
 
 FILL = """(
+    cp -al disk/run disk/links
     cat /dev/zero > disk/filler
     n=0; while true > disk/filler$n; do n=$((n + 1)); done
 ) 2> /dev/null"""
-"""takes all blocks and all inodes"""
+"""takes all blocks and all inodes. With the links, deleting an old checkpoint frees no block"""
 ON_SMALL_DISK = """
     mkdir disk && mount -t tmpfs -o size=8m,nr_inodes=300 none disk || exit 99
     mkdir disk/run && ln -s disk/run run
