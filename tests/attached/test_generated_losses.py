@@ -142,6 +142,13 @@ def test_a_term_that_is_added_later_costs_one_whole_batch() -> None:
     assert train(terms, "plus", (8, 8)) == ([9], [step for step in range(1, STEPS) if step != 10])
 
 
+def test_a_second_penalty_in_the_first_part_is_not_taken_for_a_loop_over_samples() -> None:
+    for name in PENALTIES:
+        terms = [Term("mean of squares"), Term(name), Term(name, begins=1)]
+        wrong, _ = train(terms, "plus", (8, 8))
+        assert wrong in ([], [1]), name
+
+
 def test_penalties_next_to_a_sum_are_divided_and_exact() -> None:
     for name in PENALTIES:
         for adds in SUMS:

@@ -150,10 +150,11 @@ def compare(first: TermWeights, second: TermWeights) -> Scale:
         factors = zip(first.factors, second.factors, strict=True)
         return _one_for_all({_compare_penalty(*each, ratio) for each in factors})
     shown = Scale.UNCLEAR
+    follows_batch = (len(second.terms) > len(first.terms)) == (ratio > 1)
     if len(first.terms) == len(second.terms):
         pairs = zip(first.terms, second.terms, strict=True)
         shown = _one_for_all({_compare(*each, ratio) for each in pairs})
-    elif len({*first.factors}) == len({*second.factors}) == 1:  # their number follows the batch
+    elif follows_batch and len({*first.factors}) == len({*second.factors}) == 1:
         shown = _compare(_as_one(first.terms), _as_one(second.terms), ratio)
     is_blend = len(first.terms) + len(second.terms) > 2 and shown in (Scale.UNCLEAR, Scale.MIXED)
     if is_blend and math.isclose(first.total_weight, second.total_weight, rel_tol=1e-5):
