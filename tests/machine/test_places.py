@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from decent.errors import ConfigError
 from decent.files.machines import MembershipRecord
-from decent.launcher.machine.places import FreePlaceSearch
+from decent.launcher.machine.places import AGAIN_S, PATIENCE_S, FreePlaceSearch
 from decent.launcher.machine.roster import Roster
 from decent.launcher.machine.setup import MachineSetup
 from decent.launcher.machine.situation import DecisionInputs
@@ -73,6 +73,20 @@ def test_it_gets_past_claims_that_only_the_servers_know(held: set[int], cards: i
     while held & {*(claim := searching.next_claim(0.0))}:
         searching.on_refusal(claim, 0.0)
     assert 1 <= len(claim) <= cards
+
+
+def test_places_that_were_refused_are_asked_for_again_for_a_while() -> None:
+    """Two machines that ask at once may both be refused."""
+    searching = search(2, 1, [])
+    for now_s in (0.0, AGAIN_S):
+        for place in (1, 2):
+            assert searching.next_claim(now_s) == (place,)
+            searching.on_refusal([place], now_s)
+        assert searching.next_claim(now_s) is None
+    searching.on_refusal([1], PATIENCE_S)
+    searching.on_refusal([2], PATIENCE_S)
+    with pytest.raises(ConfigError, match="this run is full"):
+        searching.next_claim(PATIENCE_S)
 
 
 def test_a_full_run_names_the_machine_that_can_make_room() -> None:

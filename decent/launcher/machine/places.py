@@ -13,7 +13,7 @@ from decent.launcher.machine.succession import (
 )
 
 PATIENCE_S = 4.0
-"""how long a machine asks for its former place: servers keep that for a process that has died"""
+"""how long a machine asks again: servers keep its former place for a process that has died"""
 AGAIN_S = 0.5
 
 
@@ -37,6 +37,11 @@ class FreePlaceSearch:
         former = tuple(now.own.workers)
         choices = self._choices() if now.setup.places else [former]
         workers = next((each for each in choices if each not in self._refused), None)
+        if workers is None and choices and now_s < self._patient_until_s:
+            # Two machines that ask two servers for the same place may both be refused.
+            self._refused.clear()
+            self._next_s = now_s + AGAIN_S
+            return None
         if lost := {*former} - {*(workers or ())}:
             self._check_may_change_worker(min(lost))
         if workers is None:
