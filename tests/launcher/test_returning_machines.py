@@ -57,7 +57,7 @@ def restart_after_last_step(restarted: Machine, other: Machine, options: str, sa
     until(lambda: restarted.count(STEPS) == 2)
 
 
-@pytest.mark.long(unless=["1-gossip-merges"])
+@pytest.mark.long(unless=["0-gossip-merges"])
 @pytest.mark.parametrize("saves", [True, False], ids=["saves", "merges"])
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("me", [0, 1])

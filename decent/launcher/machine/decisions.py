@@ -291,10 +291,11 @@ class MachineLifecycle:
 
         This machine may run the only server that carries them. It also waits for silent machines:
         the workers have just merged, but a connection to a server can take longer to recover.
+        A machine that still merges, although it had no share in ours, may be fetching our model.
         """
         own = self.own.member
         ours = {*own.workers} & {*own.results} & self._merged
-        awaited: list[MembershipRecord] = []
+        awaited = [each for each in self._now.peers if each.state == "merging" and self._merged]
         for worker in sorted(self._merged - {*own.workers}):
             other = self.roster.machine_of(worker, own.run)
             if other is None or other.state == "removed" or other in awaited:
