@@ -221,7 +221,7 @@ def test_experts_of_a_pretrained_model_get_another(
     monkeypatch.setattr("decent.experts.task.DRAWN_PER_EXPERT", 2)
     divide(tmp_path, f"expert.start=diffusers:{models / 'dit'}", *keys)
     home = tmp_path / "ensemble"
-    train_here(home, ["common"] * ("common.steps=3" in keys) + ["expert_0", "expert_1"])
+    train_here(home, ["common"] * ("common.steps=3" in keys) + ["expert_0", "expert_1", "router"])
     succeeds("add", home, pictures(tmp_path / "bags", 100))
     pipeline = open_pipeline(home)
     assert pipeline.records["expert_2"].base == pipeline.records["expert_0"].base

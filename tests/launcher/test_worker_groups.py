@@ -78,7 +78,8 @@ def test_worker_groups_train_restart_and_merge(job: Job, monkeypatch: pytest.Mon
         np.testing.assert_allclose(each, held[0], atol=1e-6)
     merged = load_state(job.folder / "run/merged.safetensors")
     assert {name: tuple(each.shape) for name, each in merged.items()}["0.weight"] == (31, 20)
-    assert merged["0.bias"].unique().tolist() == [0.5]
+    first, second = (each["weight"] for each in outcome["results"])
+    assert merged["0.bias"].unique().tolist() == pytest.approx([second / (first + second)])
 
 
 TALKATIVE = """

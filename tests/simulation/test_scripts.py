@@ -88,13 +88,13 @@ def test_workers_have_their_own_arguments_and_files_and_wait_for_their_link(here
 def test_a_thin_link_takes_its_time(here: Path) -> None:
     large = SCRIPT.replace("Linear(1, 1)", "Linear(1, 20_000)").replace("square())", "sum())")
     (here / "train.py").write_text(large)
-    settings = {"simulation.bandwidth_mbps": 0.1}
+    settings = {"simulation.bandwidth_mbps": 0.02}
     result = decent.run(
         "train.py", arguments=["--target", "1"], workers=2, settings=settings, simulate=True
     )
     assert result.ok
     sent = result.summary["workers"][0]["bytes"]["sent"]
-    assert result.summary["wall_s"] > 8 * sent / 0.1e6 > 2
+    assert result.summary["wall_s"] > 8 * sent / 0.02e6 > 2
 
 
 def test_a_sweep_tunes_an_option_of_the_script(here: Path) -> None:

@@ -27,6 +27,7 @@ make_prefix >prefix.log 2>&1 </dev/null &
 
 micromamba create -q -y -p "$PWD/cpython" --platform win-64 --override-channels -c conda-forge \
     python=3.14
+rm cpython/DLLs/_wmi.pyd  # `platform` does without it, and Wine 8 lacks what it calls
 
 # pip evaluates conditions as on Linux, and would add CUDA to torch. So torch is installed apart.
 install() {

@@ -13,5 +13,6 @@ ONLY_LINUX = {
 
 for module, names in ONLY_LINUX.items():
     for name in names.split():
-        delattr(module, name)
+        vars(module).pop(name, None)  # some builds of Python lack it anyway
 decent.system.LINUX = False
+os.process_cpu_count = os.cpu_count
