@@ -15,7 +15,6 @@ from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
 
 from decent.errors import RuntimeFault
-from decent.files.machines import MembershipRecord
 from decent.files.records import Outcome, WorkerStatus
 from decent.launcher.machine import choice, places, succession
 from decent.launcher.machine.actions import (
