@@ -14,6 +14,8 @@ RELEASED_LOSSES = {
     "images, 4 workers": [0.428, 0.4239, 0.4312],
 }
 """of gossip on each seed, as the experiment of 0.8.0 has them"""
+RELEASED_ALONE = {"text, 4 workers": 2.072, "images, 4 workers": 0.412}
+"""the mean loss of one machine there. The text is Python's library, so it changes with Python"""
 
 
 def train(name: str, averaging: str, seeds: list[int]) -> list[float]:
@@ -23,6 +25,14 @@ def train(name: str, averaging: str, seeds: list[int]) -> list[float]:
     with torch_threads(1):
         results = [together(cell, cell.lr, seed, [f"averaging={averaging}"]) for seed in seeds]
     return np.mean([(each.loss, each.seconds) for each in results], axis=0).tolist()
+
+
+def loss_alone(name: str, seeds: list[int]) -> float:
+    """Return the mean loss of one machine."""
+    cell = msgspec.convert(SETTINGS["cells"][name], METHODS.function("Cell"))
+    alone = METHODS.function("alone")
+    with torch_threads(1):
+        return float(np.mean([alone(cell, cell.lr, seed).loss for seed in seeds]))
 
 
 def test_eight_workers_gossip_as_well_as_the_default_trains() -> None:
@@ -35,8 +45,9 @@ def test_eight_workers_gossip_as_well_as_the_default_trains() -> None:
 @pytest.mark.parametrize("name", RELEASED_LOSSES)
 def test_gossip_is_as_good_as_in_the_release_and_as_soon_as_the_default(name: str) -> None:
     """Other timings move a mean of three seeds by its standard error, so that much is allowed."""
-    released = RELEASED_LOSSES[name]
+    released = np.subtract(RELEASED_LOSSES[name], RELEASED_ALONE[name])
     _, default_s = train(name, "all", SETTINGS["seeds"])
     loss, seconds = train(name, "gossip", SETTINGS["seeds"])
-    assert loss <= np.mean(released) + np.std(released, ddof=1) / np.sqrt(len(released))
+    excess = loss - loss_alone(name, SETTINGS["seeds"])
+    assert excess <= np.mean(released) + np.std(released, ddof=1) / np.sqrt(len(released))
     assert seconds <= 1.05 * default_s
