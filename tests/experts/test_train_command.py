@@ -25,7 +25,8 @@ def folder(tmp_path: Path) -> Path:
 
 
 def run(*arguments: str) -> tuple[int, str]:
-    done = CliRunner().invoke(main, ["experts", *arguments])
+    done = CliRunner().invoke(main, ["experts", *arguments], catch_exceptions=False)
+    print(done.stderr)
     return done.exit_code, done.stdout
 
 
