@@ -121,7 +121,7 @@ def test_the_docs_state_the_limits_of_the_code() -> None:
         "workers of the graph `complete`": [complete],
         "workers of `erdos_renyi`": [MAX_PAIRWISE],
         "workers of a round-based": [edges.MAX_MATRIX],
-        "workers with continuous": [MOST_CONTINUOUS],
+        "workers with the default": [MOST_CONTINUOUS],
         "a graph for": [LARGEST_WORKERS, LARGEST_EDGES],
         "the source files": [project.MAX_BYTES / 1e6],
         "classes": [CLASSES],
