@@ -1,4 +1,4 @@
-"""What a worker's components share: identity, limits, outbox, counters, trace and instrument."""
+"""The state that all components of one worker use, such as its limits and unsent messages."""
 
 import math
 from collections import Counter

@@ -76,7 +76,8 @@ def train(
     try:
         while not all(future.done() for future in futures):
             wait(futures, REFRESH_S)
-            on_status([each.status.copy() for each in trainings])  # which threads go on changing
+            # The view gets copies, because other threads change the statuses while it reads.
+            on_status([each.status.copy() for each in trainings])
     except BaseException:
         for _ in range(2):  # a second Ctrl-C is passed on as well
             for training, future in zip(trainings, futures, strict=True):

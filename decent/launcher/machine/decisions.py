@@ -290,7 +290,7 @@ class MachineLifecycle:
 
         This machine may run the only server that carries them. It also waits for silent machines:
         the workers have just merged, but a connection to a server can take longer to recover.
-        A machine that still merges, although it had no share in ours, may be fetching our model.
+        A machine that is still merging is awaited too: it may be downloading our merged model.
         """
         own = self.own.member
         ours = {*own.workers} & {*own.results} & self._merged

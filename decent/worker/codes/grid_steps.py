@@ -1,4 +1,4 @@
-"""The steps of a `grid`, which follow from the size of the values and their distance to z."""
+"""Choose how finely `grid` rounds values, from their size and their distance to z."""
 
 import numpy as np
 

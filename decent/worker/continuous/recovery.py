@@ -58,7 +58,7 @@ class Recovery:
         self._had = 0  # the most updates before it took any back, until it has recovered
         self._began_s = math.inf  # the present transfer, of updates or of the model
         self._counts_from_s = -math.inf  # when this worker may have a weight again after it
-        self._led_s = -math.inf  # when a peer was last known that is not recovering itself
+        self._led_s = -math.inf  # when it last had an up-to-date peer to follow
         self._give_up_s = math.inf  # if it has no parameters by then
         self._choose_at_s = -math.inf  # when to look again for a peer with a better model
 
@@ -156,7 +156,7 @@ class Recovery:
 
     @property
     def _is_led(self) -> bool:
-        """Whether a peer with the same common model is known that is not recovering itself."""
+        """Whether this worker knows an up-to-date peer that has the same common model."""
         statuses = self._replica.statuses(same_root=True)
         return any(each.complete and not each.catches_up for each in statuses)
 

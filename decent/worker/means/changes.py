@@ -85,7 +85,7 @@ class ModelChangeMonitor:
 
     @property
     def was_rejected(self) -> bool:
-        """Whether this worker's change was rejected in the latest average of any fragment."""
+        """Whether the latest means have rejected this worker's change to some of the model."""
         return any(fragment.held_at is not None for fragment in self._fragments)
 
     def start_again(self, up_to_date: bool) -> None:
