@@ -68,7 +68,7 @@ with decent.Gossip(model, optimizer) as gossip:
         optimizer.step()
         gossip.step()
         time.sleep(0.05)
-        heard = int((model["rows"][:, 0] > 1.05).sum())
+        heard = int((model["rows"][:, 0] > 1.1).sum())  # a later exchange may take some back
         if not marked(f"{world.me}-hears-{heard}"):
             if world.me == 1:
                 with gossip.averaged():

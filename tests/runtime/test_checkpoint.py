@@ -6,6 +6,7 @@ import random
 import threading
 import time
 from collections import defaultdict
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import Mock
@@ -290,6 +291,18 @@ def test_checkpoints_that_no_worker_needs_are_removed(tmp_path: Path) -> None:
     touch(tmp_path, 0, *both(*[(k, k + 1) for k in range(12, 30)]))
     files.prune()
     assert [span.cut for span in files.spans()] == list(range(25, 31))
+
+
+@pytest.mark.parametrize("count", [2, 3, 10])
+def test_the_first_and_the_last_of_checkpoints_in_a_row_are_written(count: int) -> None:
+    """At Ctrl-C, a worker takes one for a peer that has stopped, and its own right after."""
+    writer = BackgroundWriter()
+    for _ in range(100):
+        written: list[int] = []
+        for number in range(count):
+            writer.put(partial(written.append, number))
+        writer.wait()
+        assert (written[0], written[-1]) == (0, count - 1)
 
 
 def test_a_newer_checkpoint_replaces_one_that_waits(capsys: pytest.CaptureFixture[str]) -> None:

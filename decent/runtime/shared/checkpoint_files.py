@@ -253,26 +253,27 @@ def read(path: Path, whole: bool = True) -> Tree:
 class BackgroundWriter:
     """Writes checkpoints in a thread, one at a time.
 
-    A checkpoint that still waits to be written is dropped when a newer one arrives.
+    One that waits behind another is dropped when a newer one arrives. The first in line is always
+    written, even if the thread has not begun yet: it may be the only one that the peers have too.
     """
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1)
-        self._latest: Future[None] | None = None
+        self._writes: list[Future[None]] = []
 
     def put(self, write: Callable[[], None]) -> None:
         """Call `write` in the thread. If it fails, that is printed and training continues."""
-        if self._latest is not None:
-            self._latest.cancel()  # has no effect on one that is being written
+        self._writes = [each for each in self._writes if not each.done()]
+        for waiting in self._writes[1:]:
+            waiting.cancel()
         try:
-            self._latest = self._thread.submit(_write_or_report, write)
+            self._writes.append(self._thread.submit(_write_or_report, write))
         except RuntimeError:  # the process ends, and its threads have ended
             _write_or_report(write)
 
     def wait(self) -> None:
         """Wait until everything is written, for at most WRITE_S."""
-        if self._latest is not None:
-            wait([self._latest], WRITE_S)
+        wait(self._writes[-1:], WRITE_S)
 
 
 def _write_or_report(write: Callable[[], None]) -> None:
