@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from sites import clothes, federated, grid, page, processes
+from sites import clothes, federated, grid, page, processes, virtual
 from sites.records import stored
 from sites.search import climb
 
@@ -30,6 +30,14 @@ def test_a_quantised_block_fits_its_bits(bits: int) -> None:
     read = federated.quantised(change, bits)
     assert len({*read}) <= 2**bits
     assert np.abs(read - change).max() <= np.abs(change).max() / (2**bits - 2)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not DEBIAN.is_dir(), reason="dataset-fashion-mnist is not installed")
+@pytest.mark.parametrize("data", grid.SKEWS)
+def test_sites_with_sgd_do_not_diverge(data: str) -> None:
+    """With this seed and Dirichlet 0.1, they do at a rate a third above the script's."""
+    assert virtual.in_step(clothes.Cell("MLP", "SGD", data, "1:5", 1), 102).accuracy > 70
 
 
 @pytest.mark.long

@@ -6,7 +6,7 @@ from decent.worker.continuous import drift
 from decent.worker.continuous.outbox import GRACE_S, SendRound
 from decent.worker.continuous.replica import Replica
 from decent.worker.continuous.shares import UpdateWeight, WeightedWorker, update_weight_of
-from decent.worker.continuous.step_size import OPPOSED_SITES, RARE, SGD_APART, warmup_progress
+from decent.worker.continuous.step_size import OPPOSED_SITES, RARE, warmup_progress
 from decent.worker.means.screening import BEHIND
 from decent.worker.progress import ProgressTracker
 from decent.worker.step_wait import StepWait
@@ -130,10 +130,8 @@ class UpdateScale:
         training = self._progress.training
         counted = self._update_weight(round_s)
         machines = min(workers, counted.machines)
-        if training.part is not None and step_size.power < 1:  # as on all the data, with SGD
-            machines = 1.0
-        elif training.site and step_size.power < 1:
-            machines = min(machines, max(1.0, SGD_APART / round.interval))
+        if (training.part is not None or training.site) and step_size.power < 1:
+            machines = 1.0  # SGD's rate is that for all the data, and a higher one can diverge
         elif training.site and self._waits_for_all:
             machines *= OPPOSED_SITES
         warm = warmup_progress(self._progress.step, training.planned)

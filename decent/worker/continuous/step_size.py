@@ -34,9 +34,6 @@ MOST_SCALE = 4.0
 OPPOSED_SITES = 2.0
 """R counts up to N times this, for sites with Adam whose steps wait for each other. Their moments
 include the gradients that cancel between them, so their steps are shorter than on pooled data"""
-SGD_APART = 64.0
-"""For sites with SGD, R counts up to this, divided by the steps between two updates of a value.
-Meanwhile each trains on its own data, and diverges at a lower rate than on the pooled data"""
 PROMPT, RARE = 2.0, 400.0
 """local steps from one update of a value to the next, between which f gives way to g"""
 WARM_SHARE = 0.3
