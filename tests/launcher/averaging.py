@@ -91,12 +91,12 @@ signals = Path(sys.argv[1])
 me, n = decent.world().me, decent.world().n
 model = torch.nn.Linear(n, 8, bias=False)  # a row for each round, a column for each worker
 torch.nn.init.zeros_(model.weight)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
 with decent.Gossip(model, optimizer) as gossip:
     while not (signals / "enough").exists():
         row = len([*signals.glob("round-*")])
         optimizer.zero_grad()
-        (model.weight[row, me] - 1).square().backward()
+        (-model.weight[row, me]).backward()
         optimizer.step()
         gossip.step()
         learned = signals / f"learned-{row}-{me}"
@@ -112,6 +112,7 @@ class Probe:
 
     In each round, every worker trains one parameter of its own, which begins at 0. So a worker in
     whose model all parameters of the round have grown has learned from all others, in that round.
+    The steps keep their size: next to workers that have converged, a newcomer's would be outliers.
     """
 
     def __init__(self, folder: Path, workers: int) -> None:
