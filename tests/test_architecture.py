@@ -18,7 +18,7 @@ FILES = sorted(PACKAGE.rglob("*.py"))
 TREES = {file: ast.parse(file.read_text(), file) for file in FILES}
 
 LAYERS = [
-    {"errors", "version"},
+    {"environ", "errors", "version"},
     {"extras", "compat", "system"},
     {"files"},
     {"inputs"},

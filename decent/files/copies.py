@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from decent import environ
 from decent.files.digests import digest_path
 from decent.files.run_folder import RunFolder, WorkerFolder, live_variable
 from decent.files.writing import warn_on_os_error, write_atomic, write_secret
@@ -38,8 +39,7 @@ def live_folder(run: Path) -> Iterator[None]:
             copier.start()
             stack.callback(copier.join)
             stack.callback(ended.set)
-            os.environ[live_variable(run)] = str(live)
-            stack.callback(os.environ.pop, live_variable(run))
+            stack.enter_context(environ.temporarily({live_variable(run): str(live)}))
         yield
 
 

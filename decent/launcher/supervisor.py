@@ -7,7 +7,6 @@ and the others merge without that worker.
 
 import contextlib
 import math
-import os
 import shutil
 import time
 from collections.abc import Callable, Collection, Sequence
@@ -15,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from decent import environ
 from decent.config import Config
 from decent.errors import DataDiffer
 from decent.files import digests, hidden, script_logs
@@ -251,7 +251,7 @@ class Supervisor:
         self._run = run
         self._origin_s = origin_s
         self._here = tuple(here)
-        self._environment = dict(os.environ)
+        self._environment = environ.copy()
         self.processes: list[WorkerProcess] = []
         for worker in here or range(run.workers):
             status: WorkerStatus = {

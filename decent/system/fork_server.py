@@ -19,6 +19,7 @@ from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Any
 
+from decent import environ
 from decent.errors import RuntimeFault
 from decent.system import FAST_PATHS
 from decent.system.signals import SIGNALS
@@ -69,13 +70,10 @@ def prepare() -> None:
         multiprocessing.get_context("forkserver").set_forkserver_preload([PRELOADED])
         resource_tracker.ensure_running()  # before signals are blocked, as its start unblocks them
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
-        ours = dict(os.environ)
-        os.environ.update({SOCKETS: sockets, **worker_variables()})
         try:
-            forkserver.ensure_running()
+            with environ.lock, environ.temporarily({SOCKETS: sockets, **worker_variables()}):
+                forkserver.ensure_running()
         finally:
-            os.environ.clear()
-            os.environ.update(ours)
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
