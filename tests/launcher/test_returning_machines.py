@@ -20,8 +20,8 @@ def test_two_that_resume_together_meet_and_keep_their_logs(
     pair: list[Machine], method: str
 ) -> None:
     """The logs are lost with the machines, as on a mounted bucket."""
-    options = f"{METHODS[method]} --min-workers 1 --checkpoint-every 5"
-    for machine in pair:
+    options = f"{METHODS[method]} --checkpoint-every 5"
+    for machine in pair:  # they begin together, so that each has logs of many steps
         machine.start(options, AT="step 18", DO="while kill -0 $PPID; do sleep 0.1; done")
     until(lambda: all(machine.count(18) for machine in pair))
     for machine in pair:
@@ -32,7 +32,7 @@ def test_two_that_resume_together_meet_and_keep_their_logs(
         beginnings[path] = path.read_bytes()[:100]
         path.unlink()
     for machine in pair:
-        machine.start(options)
+        machine.start(f"{options} --min-workers 1")
     assert [machine.wait() for machine in pair] == [0, 0], pair[0].said + pair[1].said
     assert torch.equal(pair[0].saved(), pair[1].saved())
     assert pair[0].loss < TRAINED
