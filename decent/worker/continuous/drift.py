@@ -38,7 +38,7 @@ noise and oscillation, above all in real runs and at high learning rates."""
 OPPOSED, OPPOSED_ROUNDS = 1.4, 10
 """The correction begins after the opposition was above this for so many rounds in a row. The share
 of the planned steps that is done is added, because in time even similar data oppose each other."""
-LATEST_BEGIN = 0.4
+LATEST_BEGIN = 1 / 3
 """the share of the planned steps after which it does not begin; without a plan, this is added"""
 DELAY_TO_BEGIN, DELAY_TO_END = 2.5, 4.0
 """the maximum staleness of updates, in steps, for the correction to begin and to continue"""
