@@ -36,7 +36,7 @@ def tenth_of(function: Callable[..., float]) -> Callable[..., float]:
 
 FAULTS: dict[str, tuple[str, object, str, Any]] = {
     "updates are halved": ("images, divided and late", scaling, "update_weight_of", halved_weight),
-    "the rate is not raised": ("mild skew", ScaledRates, "set_factor", lambda *_: None),
+    "the rate is not raised": ("12 workers", ScaledRates, "set_factor", lambda *_: None),
     "too few values are sent": (
         "images, slow link",
         SendBudget,
