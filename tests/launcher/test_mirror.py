@@ -1,7 +1,10 @@
 """A machine receives each status of another machine from several servers."""
 
+import threading
 import time
 from pathlib import Path
+
+import pytest
 
 from decent.files.machines import MembershipRecord
 from decent.files.run_folder import RunFolder
@@ -27,3 +30,15 @@ def test_files_are_checked_once_for_each_status(tmp_path: Path) -> None:
     assert not file.exists()
     mirror._on_message(MachineMessage(friend(3)), is_new=True)
     assert file.read_text() == "address"
+
+
+@pytest.mark.timeout(30)
+def test_it_stops_although_ctrl_c_has_left_its_lock_held(tmp_path: Path) -> None:
+    own = OwnMachine(MembershipRecord(name="pc", id="0", workers=[0]))
+    mirror = RunFolderMirror("run", "token", tmp_path, own, Roster(time.perf_counter()))
+    before = {*threading.enumerate()}
+    mirror.start()
+    mirror.lock.acquire()
+    time.sleep(3 * mirror.servers.sync_s)  # so that its thread waits for the lock
+    mirror.close()
+    assert {*threading.enumerate()} <= before
