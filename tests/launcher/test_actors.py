@@ -4,6 +4,9 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
+from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
@@ -17,14 +20,13 @@ pytestmark = pytest.mark.long
 pytest.importorskip("ray")
 
 
-@pytest.fixture
-def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+@contextmanager
+def ray_cluster(home: Path) -> Iterator[Any]:
     from ray.cluster_utils import Cluster
 
     # Without this file, Ray asks the metadata services of clouds where it runs.
-    (tmp_path / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
-    monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
+    (home / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
+    os.environ.update(HOME=str(home), RAY_USAGE_STATS_ENABLED="0")
     soon = {"health_check_period_ms": 500, "health_check_failure_threshold": 2}
     soon["worker_niceness"] = 0  # else whatever else runs here comes first
     made = Cluster(initialize_head=True, head_node_args={"num_cpus": 0, "_system_config": soon})
@@ -46,7 +48,18 @@ def node_of(cluster: Any, pid: int) -> Any:
 
 @pytest.mark.real
 @pytest.mark.timeout(600)
-def test_a_worker_whose_node_is_lost_continues_on_another(cluster: Any, tmp_path: Path) -> None:
+def test_a_worker_whose_node_is_lost_continues_on_another(tmp_path: Path) -> None:
+    """Ray gets a process of its own: its threads outlast a cluster, and crash later forks."""
+    with ProcessPoolExecutor(1, get_context("spawn")) as process:
+        process.submit(check_in_a_cluster, tmp_path).result()
+
+
+def check_in_a_cluster(tmp_path: Path) -> None:
+    with ray_cluster(tmp_path) as cluster:
+        check_loss_of_a_node(cluster, tmp_path)
+
+
+def check_loss_of_a_node(cluster: Any, tmp_path: Path) -> None:
     probe = Probe(tmp_path, 2)
     words = ["--engine", "ray", "-n", "2", "--restarts", "1"]
     run = subprocess.Popen(
