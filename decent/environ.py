@@ -1,4 +1,4 @@
-"""Change and copy the environment variables while other threads launch runs too."""
+"""Thread-safe access to the environment variables, for runs that are launched in parallel."""
 
 import os
 import threading

@@ -123,8 +123,8 @@ class RunFolderMirror:
         if self._closing.is_set():
             return
         self._closing.set()
-        with suppress(RuntimeError):
-            self.lock.release()  # Python 3.14 leaves it held if Ctrl-C comes as a `with` begins
+        with suppress(RuntimeError):  # usually the lock is not held
+            self.lock.release()  # in Python 3.14, Ctrl-C can make `with lock` skip the release
         if self._thread.is_alive():
             self._thread.join()
         if self.own.member.state in ACTIVE:  # an exception has ended the run here

@@ -601,7 +601,7 @@ def test_a_bucket_keeps_most_of_a_picture(width: int, height: int, model: tuple[
     size = nearest_size(bucket_sizes(side, multiple), width, height)
     assert size.width % multiple == size.height % multiple == 0
     assert 0.85 * side**2 <= size.width * size.height <= side**2
-    assert np.exp(-abs(np.log(size.width / size.height * height / width))) > 0.83  # 5:3 of 2:1
+    assert np.exp(-abs(np.log(size.width / size.height * height / width))) > 0.83  # at worst 5/6
 
 
 def test_an_untrained_expert_of_a_real_model_draws_what_its_pipeline_draws() -> None:

@@ -156,7 +156,7 @@ class Recovery:
 
     @property
     def _is_led(self) -> bool:
-        """Whether this worker knows an up-to-date peer that has the same common model."""
+        """Whether a peer on the same branch of updates has the whole model, and is not behind."""
         statuses = self._replica.statuses(same_root=True)
         return any(each.complete and not each.catches_up for each in statuses)
 

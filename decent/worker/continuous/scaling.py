@@ -131,7 +131,7 @@ class UpdateScale:
         counted = self._update_weight(round_s)
         machines = min(workers, counted.machines)
         if (training.part is not None or training.site) and step_size.power < 1:
-            machines = 1.0  # SGD's rate is that for all the data, and a higher one can diverge
+            machines = 1.0  # keep the script's learning rate: SGD can diverge at a higher one
         elif training.site and self._waits_for_all:
             machines *= OPPOSED_SITES
         warm = warmup_progress(self._progress.step, training.planned)

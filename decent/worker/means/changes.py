@@ -85,7 +85,7 @@ class ModelChangeMonitor:
 
     @property
     def was_rejected(self) -> bool:
-        """Whether the latest means have rejected this worker's change to some of the model."""
+        """Whether any of this worker's latest updates was left out of its average."""
         return any(fragment.held_at is not None for fragment in self._fragments)
 
     def start_again(self, up_to_date: bool) -> None:
