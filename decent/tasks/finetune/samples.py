@@ -9,6 +9,7 @@ import random
 import sqlite3
 import time
 import warnings
+import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -36,6 +37,7 @@ class SampleDatabase:
     def __init__(self, samples: Iterator[Sample]) -> None:
         self.sources = set[str]()
         self._database = sqlite3.connect("", check_same_thread=False)  # in a temporary file
+        weakref.finalize(self, self._database.close)
         self._database.execute("CREATE TABLE samples (digest INTEGER, sample TEXT, whole INTEGER)")
         added = self._database.executemany(
             "INSERT INTO samples VALUES (?, ?, ?)", self._database_rows(samples)
