@@ -28,7 +28,7 @@ def test_a_path_that_toml_changes(tmp_path: Path, path: str) -> None:
 @pytest.mark.parametrize(
     "line", [r"a = 'C:\temp'", r'a = "C:\\temp"', r'# not "C:\temp"', r'prompt = "Q:\nA:"']
 )
-@pytest.mark.filterwarnings("error")
+@pytest.mark.filterwarnings("error::UserWarning")
 def test_other_backslashes_get_no_advice(tmp_path: Path, line: str) -> None:
     (tmp_path / "a.toml").write_text(line)
     assert toml.read(tmp_path / "a.toml") == tomllib.loads(line)

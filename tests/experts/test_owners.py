@@ -3,7 +3,6 @@
 import json
 import re
 import shutil
-import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
@@ -21,6 +20,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from PIL import Image
 from safetensors.torch import load_file, save_file
+from suite.warned import recorded_warnings
 
 from decent.cli import main
 from decent.errors import ConfigError, InputWarning, ModelError
@@ -499,8 +499,7 @@ def test_the_training_continues_if_a_preview_fails(saved: Saved) -> None:
 def test_a_precision_that_the_processor_lacks_gets_a_warning(
     saved: Saved, precision: str, features: dict[str, bool], warns: bool
 ) -> None:
-    with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with pytest.MonkeyPatch.context() as patch, recorded_warnings() as caught:
         patch.setattr(torch.cpu, "get_capabilities", lambda: features, raising=False)
         BasePipeline(saved("ddpm"), precision=precision)
     assert any(f"CPU lacks {precision}" in str(each.message) for each in caught) == warns

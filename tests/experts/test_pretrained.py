@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import warnings
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from suite.warned import recorded_warnings
 
 from decent.cli.experts.whole_job import check_same_job
 from decent.errors import ConfigError, InputWarning, ModelError
@@ -69,8 +69,7 @@ def divide(folder: Path, *given: str, shape: tuple[int, ...] = (3, 8, 8)) -> lis
         "expert.ema=0", "expert.lr=1e-4",
     ]  # fmt: skip
     (folder / "ensemble").mkdir()
-    with warnings.catch_warnings(record=True) as found:
-        warnings.simplefilter("always")
+    with recorded_warnings() as found:
         partition.partition(settings.load(None, [*common, *given]), folder / "ensemble")
     return [str(each.message) for each in found if issubclass(each.category, InputWarning)]
 

@@ -162,7 +162,7 @@ def test_data_are_not_held_in_memory(tmp_path: Path, suffix: str) -> None:
     path.write_text(contents.get(suffix, "\n".join(["text", *texts])))
     tracemalloc.start()
     try:
-        with warnings.catch_warnings(action="error"):
+        with warnings.catch_warnings(action="error", category=UserWarning):
             samples = read_samples(path, 0.1)
         _, peak = tracemalloc.get_traced_memory()
     finally:

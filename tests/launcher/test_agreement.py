@@ -1,13 +1,13 @@
 """Machines that were started with different settings do not train together."""
 
 import json
-import warnings
 from pathlib import Path
 
 import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from suite.warned import recorded_warnings
 
 from decent import config as configs
 from decent.cli import declarations
@@ -152,7 +152,7 @@ def test_other_arguments_are_named_and_allowed(tmp_path: Path, ours: str, theirs
         for me, script in enumerate(scripts)
     )
     first.publish()
-    with warnings.catch_warnings(record=True, action="always") as caught:
+    with recorded_warnings() as caught:
         second.check()
     assert len(caught) == (ours != theirs)
     assert all(f"({ours}" in str(each.message) for each in caught)

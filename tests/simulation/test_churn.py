@@ -2,7 +2,6 @@
 
 import csv
 import json
-import warnings
 from pathlib import Path
 from unittest.mock import patch
 
@@ -11,6 +10,7 @@ import pytest
 from cli.conftest import decent
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from suite.warned import recorded_warnings
 
 import decent as library
 from decent.inputs.churn import Change, Churn, read_churn
@@ -156,7 +156,7 @@ def test_a_trace_is_read_as_pandas_writes_it(
     frame = pd.DataFrame(columns).iloc[:, [k for k in order if has_zone or k < 3]]
     file = tmp_path_factory.mktemp("trace") / "trace.csv"
     frame.to_csv(file, **options)
-    with warnings.catch_warnings(record=True, action="always") as said:
+    with recorded_warnings() as said:
         churn = read_churn(file)
     assert churn == Churn(1, 2, (Change(90, True, 1), Change(180, False, 0)))
     assert churn.names == names

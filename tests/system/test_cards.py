@@ -2,7 +2,6 @@
 
 import os
 import re
-import warnings
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from pathlib import Path
@@ -10,6 +9,7 @@ from unittest.mock import patch
 
 import pytest
 from cli.conftest import decent
+from suite.warned import recorded_warnings
 
 from decent import config as configs
 from decent.config import Config
@@ -186,8 +186,7 @@ def test_gpus_are_tried_before_a_run(
 ) -> None:
     config = configs.load(None, [f"runtime.device={device}"])
     variables = imitate_cards(tmp_path, 1, change) | {cards.VISIBLE: "0"}
-    with patch.dict(os.environ, variables), warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with patch.dict(os.environ, variables), recorded_warnings() as caught:
         with pytest.raises(ConfigError, match=error) if error else nullcontext():
             check_gpus(config)
         os.environ[cards.VISIBLE] = "-1"  # the error's remedy

@@ -4,7 +4,6 @@ import bz2
 import csv
 import gzip
 import lzma
-import warnings
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +12,7 @@ import pandas as pd
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from suite.warned import recorded_warnings
 
 from decent.errors import TaskError
 from decent.tasks.convex_files import read_samples
@@ -26,7 +26,7 @@ COUNTED = "".join(f"{k},0.{k},{k % 2}\n" for k in range(1, 7))
 def read(folder: Path, content: str | bytes, name: str = "a.csv") -> tuple[Any, str]:
     """Return the features and the targets as lists, and the warnings."""
     (folder / name).write_bytes(content.encode() if isinstance(content, str) else content)
-    with warnings.catch_warnings(record=True, action="always") as said:
+    with recorded_warnings() as said:
         features, targets = read_samples(folder / name)
     return (features.tolist(), targets.tolist()), " ".join(str(each.message) for each in said)
 

@@ -1,12 +1,12 @@
 """Tables of texts for fine-tuning give the samples that were meant, or the cause is named."""
 
 import json
-import warnings
 from pathlib import Path
 from typing import Any
 
 import pandas as pd
 import pytest
+from suite.warned import recorded_warnings
 
 from decent.errors import TaskError
 from decent.tasks.finetune.samples import read_samples
@@ -29,8 +29,7 @@ def save(folder: Path, suffix: str, rows: list[dict[str, Any]]) -> Path:
 
 def read(path: Path) -> tuple[list[str], str]:
     """Return the texts and answers that are learned, and the warnings."""
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
+    with recorded_warnings() as said:
         samples = [*read_samples(path)]
     learned = [each.text for each in samples if each.text]
     learned += [turn.content for each in samples for turn in each.messages if turn.is_learned]

@@ -1,7 +1,6 @@
 """Maps, sparse matrices, counted edge lists and latencies, as their own libraries write them."""
 
 import json
-import warnings
 from collections.abc import Callable
 from pathlib import Path
 
@@ -9,6 +8,7 @@ import networkx as nx
 import numpy as np
 import pytest
 from scipy import io, sparse
+from suite.warned import recorded_warnings
 
 from decent.errors import InputWarning, TopologyError
 from decent.topology import load
@@ -163,6 +163,6 @@ def test_numbers_without_a_name_are_said_to_be_rates(tmp_path: Path, suffix: str
     nx.set_edge_attributes(graph, {(i, j): j - i for i, j in graph.edges}, "weight")
     for stem, notes in ("planetlab", 1), ("rates", 0):
         LATENCY_WRITERS[suffix](graph, tmp_path / f"{stem}.{suffix}")
-        with warnings.catch_warnings(record=True, action="always") as said:
+        with recorded_warnings() as said:
             assert load(tmp_path / f"{stem}.{suffix}").links is None
         assert sum("as relative rates" in str(each.message) for each in said) == notes
