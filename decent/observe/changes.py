@@ -1,6 +1,6 @@
 """Warn about workers whose model updates were outliers, stale or empty.
 
-Every worker knows the verdicts on all means in which it took part (see `worker.merge.screening`).
+Every worker knows the verdicts on all means in which it took part (see `worker.means.screening`).
 So the summary of each machine names the workers of other machines too.
 """
 

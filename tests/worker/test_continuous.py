@@ -455,6 +455,25 @@ def test_a_worker_that_diverges_slowly_is_left_out_when_the_others_have_calmed_d
     assert max(errors) < 0.3
 
 
+@pytest.mark.parametrize("case", ["from the start", "newcomer", "resumed"])
+def test_a_worker_that_still_learns_counts_when_the_others_have_converged(case: str) -> None:
+    """Only worker 2 has data for the second half of the model, and its steps keep their size."""
+
+    def learner(worker: Worker) -> None:
+        converging, own = np.split(worker.slots.array[0], 2)
+        converging += 0.1 * (1 - converging)
+        if worker.me == 2:
+            own += 0.1
+
+    faults = {"newcomer": [kill(2, 0.05), rejoin(2, 30.0)], "resumed": [resume(30.0)]}
+    options = {"steps": 400, "paces": [Pace(0.1)] * 3, "limits": replace(LIMITS, chunk=VALUES)}
+    c = make(3, learner, faults=faults.get(case, []), checkpoint_every=20, **options)
+    before = common_model(c.run(33.0).workers[0])
+    learned = (merged(c) - before)[VALUES // 2 :]
+    assert learned.min() > 0.1 * 60 / 3
+    assert not any(each.context.stats.left_out for each in c.workers.values())
+
+
 @pytest.mark.long(unless=["1.3"])
 @pytest.mark.parametrize("slowest", [1.0, 1.3, 3.0])
 def test_values_that_all_scripts_write_stay_as_written(slowest: float) -> None:

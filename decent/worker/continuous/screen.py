@@ -69,6 +69,7 @@ class OutlierScreen:
         self.usual = 0.0  # the largest size of a change that was sent
         self.recent = 0.0  # the same, but it halves every `HALF_LIFE` steps
         self._recent_step = 0  # at which it was that large
+        self._decline = 1.0  # the lowest ratio of `recent` to `usual` so far
         self._unsent = [UnsentChanges(0) for _ in range(pieces)]
         self._measured_at = 0  # the steps in the values that were measured last
         self._held_at: int | None = None
@@ -148,7 +149,7 @@ class OutlierScreen:
         self.recent *= 0.5 ** (max(0, step - self._recent_step) / HALF_LIFE)
         self._recent_step = step
         own = replace(self.report, step=step)
-        others = [_report_at(step, status) for status in statuses]
+        others = [_report_at(step, status, self._decline) for status in statuses]
         reports = [*map(_backdate_held_report, [replace(own, usual=self.recent), *others])]
         verdict = find_excluded_from_mean(reports, self._is_site)
         # In the first rounds, one worker may have measured only pieces that hardly change.
@@ -179,18 +180,24 @@ class OutlierScreen:
             self._released_at = step
         self.usual = max(self.usual, self._full_size)
         self.recent = max(self.recent, self._full_size)
+        if self._full_size:
+            self._decline = min(self._decline, self.recent / self.usual)
         return OutlierDecision.SEND
 
 
-def _report_at(step: int, status: Status) -> Report:
+def _report_at(step: int, status: Status, decline: float) -> Report:
     """Return a peer's report on its update sizes, adjusted for a comparison at `step`.
 
     What counts as usual there is the largest that its changes may have been at that step. The
     largest of all time would let a diverging worker spoil the model a little with each step.
+
+    But it falls only as far as the own changes once have, by the factor `decline`. A newcomer, or
+    a worker with other data, may still have much to learn when its peers have converged.
     """
     report = status.report
     halvings = min(max(0, report.step - step) / HALF_LIFE, 100)
-    report = replace(report, usual=min(report.usual, status.recent * 2**halvings))
+    usual = max(status.recent * 2**halvings, decline * report.usual)
+    report = replace(report, usual=min(report.usual, usual))
     if status.stage != Stage.TRAINING:  # it makes no further change, for which to wait
         report = replace(report, step=max(report.step, step + LAG))
     return report
