@@ -2,7 +2,8 @@
 
 A contact whose edge is busy waits for its turn. The next step waits until all contacts have begun,
 and until the neighbours have nearly made as many steps, because the proof has one clock for all.
-If that takes too long, the contacts are skipped and counted, and slow neighbours are left behind.
+If that takes longer than a peer may be silent, the contacts are skipped and counted, and slow
+neighbours are left behind.
 """
 
 import math
@@ -15,8 +16,6 @@ from decent.worker.progress import ProgressTracker
 from decent.worker.step_wait import StepWait
 from decent.worker.wire import messages as m
 
-LONGEST_S = 0.5
-"""that one step waits"""
 MOST_SKIPPED = 0.1
 """the share of the contacts up to which the ratio counts as kept"""
 LEAD = 1
@@ -30,7 +29,7 @@ class RatioWait(StepWait):
         self, context: Context, peers: Peers, progress: ProgressTracker, pairs: PairExchanges
     ) -> None:
         super().__init__(context, peers, progress)
-        self.limit_s = LONGEST_S
+        self.limit_s = context.limits.silent_s
         self._pairs = pairs
         self._until_s = math.inf
         pairs.queued = Counter()
@@ -54,7 +53,7 @@ class RatioWait(StepWait):
     def on_step(self) -> None:
         self._offered = {*self._peers.neighbours}
         self.tell()
-        self._until_s = min(self._until_s, self._context.now_s + LONGEST_S)
+        self._until_s = min(self._until_s, self._context.now_s + self.limit_s)
 
     def next_s(self) -> float:
         return self._until_s
