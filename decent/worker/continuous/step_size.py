@@ -38,7 +38,7 @@ PROMPT, RARE = 2.0, 400.0
 """local steps from one update of a value to the next, between which f gives way to g"""
 WARM_SHARE = 0.3
 """f reaches its full size after this share of the planned steps"""
-WARM_STEPS = 300
+WARM_STEPS = 100
 """the length of the warm-up of f if the number of steps is not known"""
 
 
