@@ -63,7 +63,6 @@ class Program(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Catalogue(msgspec.Struct, forbid_unknown_fields=True):
     """The contents of programs.toml."""
 
-    torch: str
     environments: dict[str, list[str]]
     programs: dict[str, Program]
 

@@ -92,7 +92,7 @@ class Runner:
     default=ROOT / "runs" / "programs",
     help="Folder for the environments, with the logs in its runs/.  [runs/programs]",
 )
-@click.option("--newest", is_flag=True, help="Take the newest versions, except of torch.")
+@click.option("--newest", is_flag=True, help="Take the newest versions.")
 @click.option(
     "--only",
     type=click.Choice(["install", "seeds", "decent"]),

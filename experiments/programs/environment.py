@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 from programs.catalogue import CATALOGUE, HERE, ROOT
 
-UV = "uv==0.14.0"
+UV = "uv==0.14.1"
 NO_TELEMETRY = {
     "DO_NOT_TRACK": "1",
     "AXOLOTL_DO_NOT_TRACK": "1",
@@ -68,7 +68,7 @@ class Environment:
         wanted = CATALOGUE.environments[self.name]
         if self.is_newest:
             wanted = ["--upgrade", *(each.replace("==", ">=") for each in wanted)]
-        wanted = [*wanted, CATALOGUE.torch, "--editable", str(ROOT)]
+        wanted = [*wanted, "--editable", str(ROOT)]
         stamp = self.folder / "installed.txt"
         state = f"{wanted}\n{(ROOT / 'pyproject.toml').read_text()}"
         if not self.is_newest and stamp.exists() and stamp.read_text() == state:
@@ -89,7 +89,7 @@ class Environment:
     def versions(self) -> dict[str, str]:
         """Return the installed versions of the packages that programs.toml names, in its order."""
         versions = {}
-        for requirement in [*CATALOGUE.environments[self.name], CATALOGUE.torch]:
+        for requirement in CATALOGUE.environments[self.name]:
             name = requirement.partition("==")[0]
             (package,) = distributions(name=name, path=[str(self._packages)])
             versions[name] = package.version
@@ -106,7 +106,7 @@ class Environment:
         return f"{commit} with changes" if self._call(*git, "status", "-s", ".") else commit
 
     def _install_uv(self) -> Path:
-        """Return uv, which links packages to its cache, so all environments share one torch."""
+        """Return uv, which links packages to its cache, so environments share their torch."""
         tools = self.home / "uv" / "bin"
         if not (tools / "uv").exists():
             self._call(sys.executable, "-m", "venv", tools.parent)
