@@ -68,7 +68,7 @@ class Environment:
         wanted = CATALOGUE.environments[self.name]
         if self.is_newest:
             wanted = ["--upgrade", *(each.replace("==", ">=") for each in wanted)]
-        wanted = [*wanted, "--editable", str(ROOT)]
+        wanted = [*wanted, f"--overrides={HERE / 'overrides.txt'}", "--editable", str(ROOT)]
         stamp = self.folder / "installed.txt"
         state = f"{wanted}\n{(ROOT / 'pyproject.toml').read_text()}"
         if not self.is_newest and stamp.exists() and stamp.read_text() == state:
