@@ -64,6 +64,8 @@ class Catalogue(msgspec.Struct, forbid_unknown_fields=True):
     """The contents of programs.toml."""
 
     environments: dict[str, list[str]]
+    overrides: dict[str, str]
+    """by environment, a requirement that replaces one of the program's own"""
     programs: dict[str, Program]
 
 

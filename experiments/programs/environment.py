@@ -68,7 +68,8 @@ class Environment:
         wanted = CATALOGUE.environments[self.name]
         if self.is_newest:
             wanted = ["--upgrade", *(each.replace("==", ">=") for each in wanted)]
-        wanted = [*wanted, f"--overrides={HERE / 'overrides.txt'}", "--editable", str(ROOT)]
+        overrides = self.folder / "overrides.txt"
+        wanted = [*wanted, f"--overrides={overrides}", "--editable", str(ROOT)]
         stamp = self.folder / "installed.txt"
         state = f"{wanted}\n{(ROOT / 'pyproject.toml').read_text()}"
         if not self.is_newest and stamp.exists() and stamp.read_text() == state:
@@ -76,6 +77,7 @@ class Environment:
         click.echo(f"  installing into {self.folder}")
         self.home.mkdir(parents=True, exist_ok=True)
         self._call(sys.executable, "-m", "venv", "--without-pip", self.folder)
+        overrides.write_text(CATALOGUE.overrides.get(self.name, ""))
         links = [f"--find-links={each}" for each in os.environ.get("PIP_FIND_LINKS", "").split()]
         self._call(self._install_uv(), "pip", "install", "--python", self.folder, *links, *wanted)
         self._drop_cuda_operators()

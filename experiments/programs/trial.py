@@ -110,6 +110,7 @@ def _prepare_variables(environment: Environment, folder: Path) -> dict[str, str]
         "MALLOC_TRIM_THRESHOLD_": str(KEPT_BYTES),
         "HF_HUB_OFFLINE": "1",
         "HF_DATASETS_CACHE": str(cache / "datasets"),
+        "DISABLE_VERSION_CHECK": "1",  # or LLaMA-Factory refuses its override
         "YOLO_CONFIG_DIR": str(cache),
     }
 
