@@ -60,6 +60,14 @@ class Work:
     def read(self, worker: int | None = None) -> Counter[int]:
         return Counter(sample for batch in self.noted("read", worker) for sample in batch)
 
+    def last_batch_sizes(self, *workers: int) -> set[int]:
+        """Return how many samples these workers have read together, in each of the last steps.
+
+        One step would not do, because a worker may take any batch whole in order to time it.
+        """
+        last = (self.noted("read", each)[-5:] for each in workers)
+        return {sum(map(len, parts)) for parts in zip(*last, strict=True)}
+
 
 class Comparison:
     """A `script` in a `project`, with a folder for its run alone and one for that with workers.

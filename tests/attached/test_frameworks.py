@@ -177,7 +177,7 @@ def test_a_trainer_that_trains_twice(project: Project, habit: str) -> None:
     both.run_together(2).check_merged([0, 1])
     both.check_same_result()
     assert both.together.noted("same", 1) == both.alone.noted("same")
-    assert sum(len(both.together.noted("read", each)[-1]) for each in (0, 1)) == 8
+    assert 8 in both.together.last_batch_sizes(0, 1)
     both.check_saved_is_merged()
 
 

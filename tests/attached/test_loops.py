@@ -157,7 +157,7 @@ def test_batches_without_a_loader_differ(project: Project) -> None:
     both = Comparison(project, script)
     [notice] = both.check_same_job(2).summary["notices"]
     assert "do not come from a DataLoader" in notice
-    assert both.together.noted("read", 0)[-1] != both.together.noted("read", 1)[-1]
+    assert both.together.noted("read", 0)[-5:] != both.together.noted("read", 1)[-5:]
     both.check_saved_is_merged()
 
 
@@ -298,7 +298,7 @@ def test_the_others_take_the_part_of_a_killed_worker(project: Project) -> None:
     both.run_alone()
     both.run_together(3, may_die=[1]).check_merged([0, 2], failed=[1])
     both.check_same_result()
-    assert sum(len(both.together.noted("read", each)[-1]) for each in (0, 2)) == 8
+    assert 8 in both.together.last_batch_sizes(0, 2)
 
 
 def test_a_restarted_worker_fast_forwards(project: Project) -> None:

@@ -188,4 +188,4 @@ def test_every_worker_counts_all_samples(project: Project, name: str) -> None:
     if because:
         assert because in run.log(0)
     else:
-        assert sum(len(both.together.noted("read", each)[-1]) for each in (0, 1)) in (8, 120)
+        assert both.together.last_batch_sizes(0, 1) & {8, 120}
