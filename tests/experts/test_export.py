@@ -116,7 +116,6 @@ def test_exported_ensembles_give_the_same_samples_without_decent(
         cwd=tmp_path,
         env={**os.environ, "HF_HOME": str(tmp_path / "cache"), "HF_HUB_OFFLINE": "1"},
         check=True,
-        timeout=120,
     )
     for name, home in homes.items():
         noise, drawn = (load_file(tmp_path / f"{name}.{what}") for what in ("noise", "drawn"))

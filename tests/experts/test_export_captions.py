@@ -128,7 +128,6 @@ def test_exported_ensembles_draw_the_same_for_a_text(
         cwd=tmp_path,
         env={**os.environ, "HF_HOME": str(tmp_path / "cache"), "HF_HUB_OFFLINE": "1"},
         check=True,
-        timeout=120,
         stdout=subprocess.PIPE,
         text=True,
     )

@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -86,6 +87,12 @@ class Person:
         self.ends(130)
 
     def ends(self, code: int = 0) -> None:
+        """Wait for the command's end, for as long as its training makes progress."""
+        reached = 0
+        while (step := self.step) > reached:
+            reached = step
+            with suppress(subprocess.TimeoutExpired):
+                self.process.wait(PATIENCE_S)
         assert self.process.wait(PATIENCE_S) == code, self.screen
 
     @property

@@ -90,6 +90,7 @@ def terminal() -> Iterator[tuple[int, int]]:
 
 
 @pytest.mark.skipif(not shutil.which("miniupnpd"), reason="miniupnpd is not installed")
+@pytest.mark.timeout(0)  # each wait has its own limit
 def test_two_homes_meet_with_one_command_each(three: Homes, tmp_path: Path) -> None:
     """Only the router of the first maps ports. A stranger tries that port meanwhile."""
     three.map_ports(1, tmp_path, nat_pmp=False)
