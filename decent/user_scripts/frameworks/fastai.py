@@ -109,10 +109,10 @@ def _step(script: ScriptObserver, original: Any, optimizer: Any, closure: Any = 
     if not script.is_observed or closure is not None:
         return original(optimizer, closure)
     if optimizer not in _stand_ins:
-        kind = _FastaiAdam if "sqr_mom" in optimizer.hypers[0] else _FastaiOptimizer
+        kind = _FastaiAdam if "sqr_mom" in optimizer.param_groups[0] else _FastaiOptimizer
         _stand_ins[optimizer] = kind(optimizer, original)
     steps = _stand_ins[optimizer]
-    for group, settings in zip(steps.param_groups, optimizer.hypers, strict=True):
+    for group, settings in zip(steps.param_groups, optimizer.param_groups, strict=True):
         group["lr"] = float(settings["lr"])
     return steps.step()
 
@@ -126,16 +126,17 @@ class _FastaiOptimizer(Optimizer):
         self._step = step
 
     def step(self, closure: Any = None) -> Any:
-        scheduled = self._optimizer.hypers
-        self._optimizer.hypers = scheduled.map(dict)
-        for group, settings in zip(self.param_groups, self._optimizer.hypers, strict=True):
+        scheduled = self._optimizer.param_groups
+        scaled = [dict(each) for each in scheduled]
+        for group, settings in zip(self.param_groups, scaled, strict=True):
             if "wd" in settings and group["lr"]:  # the decay stays as strong
                 settings["wd"] *= settings["lr"] / group["lr"]
             settings["lr"] = group["lr"]
+        self._optimizer.param_groups = scaled
         try:
             self._step(self._optimizer)
         finally:
-            self._optimizer.hypers = scheduled
+            self._optimizer.param_groups = scheduled
 
     def state_dict(self) -> dict[str, Any]:
         return {"states": self._optimizer.state_dict()["state"]}
