@@ -112,7 +112,6 @@ class Probe:
 
     In each round, every worker trains one parameter of its own, which begins at 0. So a worker in
     whose model all parameters of the round have grown has learned from all others, in that round.
-    The steps keep their size: next to workers that have converged, a newcomer's would be outliers.
     """
 
     def __init__(self, folder: Path, workers: int) -> None:
