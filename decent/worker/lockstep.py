@@ -1,7 +1,7 @@
 """Keeps sites with different data in step, so that the model forgets none of them.
 
 Sites count *ticks*, which are the steps of the site with the most steps. A site with fewer spreads
-its own evenly over them, and is idle in the others. To the worker, every tick is a step.
+its own over them, and is idle in the others. To the worker, every tick is a step.
 
 After each tick, a site waits until its peers are at most a few ticks behind. If an exchange is
 short, it waits for their present tick and its exchanges, so that all begin the next from one model.

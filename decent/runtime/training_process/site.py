@@ -3,6 +3,7 @@
 import math
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from decent.files.worker_log import say
 from decent.runtime.shared.waiting import Reminder, format_duration, name_workers
@@ -21,6 +22,41 @@ ENDED_BEFORE = (
     "had no effect, because the model would forget the other sites. Give all the same number of "
     "epochs, and no early stopping of their own"
 )
+
+
+@dataclass
+class Spread:
+    """Places a site's `steps` on as many or more `ticks`, again and again.
+
+    If they are a pass, its last step is in the last tick. Otherwise only larger sites would train
+    just before the scripts test and save the model, and it would forget the small site's classes.
+    A script makes the first step of a pass at once, so the longest gap follows that one.
+    """
+
+    steps: int = 1
+    ticks: int = 1
+    is_pass: bool = False
+    first_step: int = 0
+    first_tick: int = 0
+
+    def tick_of(self, step: int) -> int:
+        """Return the tick in which the site makes the step that follows so many others."""
+        made = step - self.first_step
+        if self.is_pass and made % self.steps:
+            return self.first_tick + (made + 1) * self.ticks // self.steps - 1
+        return self.first_tick + made * self.ticks // self.steps
+
+    def step_at(self, tick: int) -> int:
+        """Return how many steps the site makes before `tick`."""
+        most = self.first_step + math.ceil((tick - self.first_tick) * self.steps / self.ticks)
+        return most if self.tick_of(most - 1) < tick else most - 1
+
+    def restart_after(self, step: int) -> None:
+        """Begin again after `step`, at the nearest tick that ends a pass of all sites."""
+        if step > self.first_step:
+            passes = max(1, round((step - self.first_step) / self.steps))
+            self.first_step = step
+            self.first_tick += passes * self.ticks
 
 
 class SiteSteps:
@@ -45,8 +81,7 @@ class SiteSteps:
         self._ticks = progress.ticks
         self._checkpointer = checkpointer
         self._meanwhile = meanwhile
-        self._length = 1
-        self._origin = 0, 0  # a step and its tick, from which the later ones are spread
+        self._spread = Spread()
         self._missing: list[int] = []
         self._polled_s = 0.0
         self._reminder = Reminder(world.me, world.report)
@@ -56,12 +91,13 @@ class SiteSteps:
     def has_begun(self) -> bool:
         return self._progress.site is not None
 
-    def begin(self, length: int, samples: int) -> None:
+    def begin(self, planned: int | None, in_pass: int, samples: int) -> None:
         """Tell the other sites how much data this one has, and wait for theirs.
 
-        `length` is the number of its steps, in the plan or else in a pass; 0 if that is not known.
+        It makes so many steps as `planned`, and so many `in_pass`; 0 if that is not known.
         """
         progress = self._progress
+        length = planned or in_pass
         progress.site = m.Site(length, samples, self._ticks.longest)
         progress.send_progress(at_once=True, always=True)
         progress.ask_for_peers(wait_s=None)
@@ -73,14 +109,15 @@ class SiteSteps:
         sites = [progress.site, *(each.training.site for each in reports if each.training.site)]
         lengths = [each.length for each in sites]
         agreed = max(each.ticks for each in sites)
-        self._ticks.longest = agreed or (max(lengths) if all(lengths) else 1)
-        self._length = min(length, self._ticks.longest) or self._ticks.longest
+        longest = self._ticks.longest = agreed or (max(lengths) if all(lengths) else 1)
+        spread = self._spread = Spread(min(length, longest) or longest, longest, not planned)
         if all(each.samples for each in sites):
             assert self._session.sites is not None
             self._session.sites.share = samples / sum(each.samples for each in sites)
         if progress.joined_after and not (progress.planned or self._world.is_attached):
-            self._origin = progress.step, self.tick  # a peer's ticks are all that it knows
-        progress.site = m.Site(self._length, samples, self._ticks.longest)
+            # A peer's ticks are all that it knows.
+            spread.first_step, spread.first_tick = progress.step, self.tick
+        progress.site = m.Site(spread.steps, samples, longest)
         progress.send_progress(at_once=True, always=True)
 
     def _not_begun(self) -> list[int]:
@@ -108,11 +145,7 @@ class SiteSteps:
     @property
     def pace(self) -> float:
         """The share of the ticks in which this site makes a step."""
-        return self._length / (self._ticks.longest or self._length)
-
-    def _tick_after(self, step: int) -> int:
-        first_step, first_tick = self._origin
-        return first_tick + (step - first_step) * self._ticks.longest // self._length
+        return self._spread.steps / self._spread.ticks
 
     @property
     def lead_step(self) -> int:
@@ -122,8 +155,7 @@ class SiteSteps:
 
     def step_at(self, tick: int) -> int:
         """Return how many steps this site makes up to `tick`."""
-        first_step, first_tick = self._origin
-        return first_step + math.ceil((tick - first_tick) * self._length / self._ticks.longest)
+        return self._spread.step_at(tick)
 
     @property
     def is_past_end(self) -> bool:
@@ -144,26 +176,22 @@ class SiteSteps:
     def step(self, thorough: bool) -> None:
         """End the step that was counted last, and the idle ticks that follow it."""
         progress = self._progress
-        self._jump_to(self._tick_after(progress.step - 1) + 1)
+        self._jump_to(self._spread.tick_of(progress.step - 1) + 1)
         self._end_tick(thorough)
-        self._idle_until(self._tick_after(progress.step))
+        self._idle_until(self._spread.tick_of(progress.step))
 
     def skip_to(self, step: int) -> None:
         """Go on after `step`, without the ticks before it."""
-        self._jump_to(self._tick_after(step))
+        self._jump_to(self._spread.tick_of(step))
 
     def end_pass(self, step: int, has_trained: bool) -> None:
         """Go on to the tick at which all sites end the pass that ends here with `step`.
 
         A pass may have fewer steps than were expected, if the script leaves out some batches.
         """
-        longest = self._ticks.longest
-        first_step, first_tick = self._origin
-        if step > first_step:
-            passes = max(1, round((self._tick_after(step) - first_tick) / longest))
-            self._origin = step, first_tick + passes * longest
+        self._spread.restart_after(step)
         if has_trained:
-            self._idle_until(self._tick_after(step))
+            self._idle_until(self._spread.tick_of(step))
 
     def _jump_to(self, tick: int) -> None:
         if tick > self.tick:

@@ -110,7 +110,7 @@ def join(
     chooser.skips_to = max(chooser.skips_to, gossip.checkpoint_step, *starts)
     steps, samples = loaders.size_of_first_pass()
     if site := gossip.site:
-        site.begin(planned or steps, samples)
+        site.begin(planned, steps, samples)
         of_model = 0 if gossip.resumed else site.step_at(site.tick)  # that a peer has sent
         chooser.skips_to = max(chooser.skips_to, site.lead_step, of_model)
     length = RunLength(gossip, chooser.positions)

@@ -162,7 +162,7 @@ class WorkerState:
             samples = batches * (self.settings.batch_size or 1)
             if self.settings.samples > 1:
                 samples = self.settings.samples
-            site.begin(self.progress.planned or batches, samples)
+            site.begin(self.progress.planned, batches, samples)
             self.session.tell_plan(round((self.progress.planned or 0) / site.pace))
         self.end_first_batch()
         self.rates.pace = site.pace
