@@ -22,7 +22,8 @@ from launcher.averaging import until
 from launcher.homes import Homes, router_address
 from launcher.people import Person
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+# Each wait has its own limit. Their sum depends on the load.
+pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.timeout(0)]
 ROOT = Path(__file__).resolve().parents[2]
 LINE = r"decent join (\w{20,})\s"
 SCRIPT = """
@@ -90,7 +91,6 @@ def terminal() -> Iterator[tuple[int, int]]:
 
 
 @pytest.mark.skipif(not shutil.which("miniupnpd"), reason="miniupnpd is not installed")
-@pytest.mark.timeout(0)  # each wait has its own limit
 def test_two_homes_meet_with_one_command_each(three: Homes, tmp_path: Path) -> None:
     """Only the router of the first maps ports. A stranger tries that port meanwhile."""
     three.map_ports(1, tmp_path, nat_pmp=False)
