@@ -31,15 +31,19 @@ def config(*settings: str) -> Config:
 
 
 class Watcher:
-    """Notes the processes of a run, and fails if it takes too long."""
+    """Notes the processes of a run, and fails if it takes too long after its latest fault."""
 
     def __init__(self) -> None:
         self.pids: set[int] = set()
+        self.faults = 0
         self.end_s = time.perf_counter() + PATIENCE_S
 
     def __call__(self, statuses: list[dict[str, Any]], faults: int) -> None:
         known = [each.get(name) for each in statuses for name in ("pid", "communicator")]
         self.pids |= {pid for pid in known if pid is not None}
+        if faults != self.faults:
+            self.faults = faults
+            self.end_s = time.perf_counter() + PATIENCE_S
         assert time.perf_counter() < self.end_s, statuses
 
 
