@@ -39,7 +39,9 @@ class Person:
 
     def in_another_terminal(self, *words: str) -> str:
         """Run a command that only uses files, and return what it prints."""
-        done = subprocess.run([*DECENT, *words], cwd=self.folder, capture_output=True, text=True)
+        done = subprocess.run(
+            [*DECENT, *words], cwd=self.folder, capture_output=True, text=True, timeout=PATIENCE_S
+        )
         assert done.returncode == 0, done.stderr
         return done.stdout
 
