@@ -148,6 +148,19 @@ def test_the_merge_has_every_step_once_whatever_the_network_does(
     assert np.std(c.merges[0].result - expected) < STEP
 
 
+@pytest.mark.parametrize("code", ["dense", "sparse"])
+@pytest.mark.parametrize("jitter", [0.5, 1.0])
+@pytest.mark.parametrize("latency_s", [0.3, 0.7, 1.5])
+def test_jitter_on_a_fast_link_leaves_the_merge_fine(
+    latency_s: float, jitter: float, code: str
+) -> None:
+    graph = family("complete", 2)
+    for seed in range(4):
+        network = Network(graph, Link(latency_s), seed, jitter=jitter)
+        c = gossip(graph, 15, code, network=network).run(400)
+        assert np.std(c.merges[0].result - models(c).mean(0)) < STEP
+
+
 @pytest.mark.long(unless=["plain-dense"])
 @pytest.mark.parametrize("code", CODES)
 @pytest.mark.parametrize("dynamics", [PlainGossip(), Acid()], ids=["plain", "a2cid2"])

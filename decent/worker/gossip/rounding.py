@@ -14,6 +14,7 @@ from decent.worker.codes.grid_steps import (
     group_sizes,
     steps_within,
 )
+from decent.worker.gossip.choice import ROUND_TRIPS
 from decent.worker.gossip.exchanges import EdgeGossip
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
@@ -21,7 +22,7 @@ from decent.worker.wire import messages as m
 FINE_BITS = 6
 COSTLY, LONG_S, SLOW_STEPS = 0.05, 10.0, 2
 """A mean takes long if so many bits need this share of the training's time and these seconds, on a
-link on which one bit takes more than these steps."""
+link on which one bit takes more than these steps, and than as many rounds without payload."""
 SLOW = 1 / 3
 """an edge is slow if it has had less than this share of the rounds of a worker's fastest one"""
 
@@ -58,7 +59,10 @@ class EdgeEncoding(GridEncoding):
         context = self.gossip.context
         bit_s = self.gossip.signs_s()
         step_s = context.clock.step_s or math.inf
-        is_slow = bit_s > SLOW_STEPS * step_s
+        # Jitter looks like time on the link, but fewer bits would not shorten it.
+        peers = [edge.peer for edge in self.gossip.edges.values() if edge.peer.state != "dead"]
+        round_s = ROUND_TRIPS * max((peer.pulse.mean_s or 0.0 for peer in peers), default=0.0)
+        is_slow = bit_s > SLOW_STEPS * max(step_s, round_s)
         is_long = FINE_BITS * bit_s > max(LONG_S, COSTLY * context.clock.steps * step_s)
         return is_slow and is_long and self.may_coarsen
 
