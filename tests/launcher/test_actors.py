@@ -31,7 +31,8 @@ def ray_cluster(home: Path) -> Iterator[Any]:
     soon["worker_niceness"] = 0  # else whatever else runs here comes first
     made = Cluster(initialize_head=True, head_node_args={"num_cpus": 0, "_system_config": soon})
     try:
-        for _ in range(2):
+        # One is spare. A node aborts if its start takes 15 s, as it may next to busy workers.
+        for _ in range(3):
             made.add_node(num_cpus=1)
         yield made
     finally:
@@ -73,7 +74,6 @@ def check_loss_of_a_node(cluster: Any, tmp_path: Path) -> None:
         node = node_of(cluster, before[0]) or node_of(cluster, before[1])
         cluster.remove_node(node, allow_graceful=False)
         until(lambda: not all(map(alive, before)), "a worker has ended with its node", run)
-        cluster.add_node(num_cpus=1)
         probe.learn_from_each_other(run)
         probe.stop()
         assert run.wait(PATIENCE_S) == 0
