@@ -3,6 +3,9 @@
 A step that computes the parameters from such a copy, as from master weights, would undo those
 changes. A copy is known by its values, which are near the parameters. A running average is left
 alone: it follows the model anyway, and would add up the noise that the changes cancel.
+
+A moment of the gradients can come near the weights by chance, and a change could make it negative.
+It is known by having begun far from them. If it was loaded, only its name can show that.
 """
 
 from collections import defaultdict
@@ -20,6 +23,11 @@ from decent.model.changes import SAMPLED_TENSORS, sample
 CHECK_EVERY = 17
 """steps between two checks of the copies; a prime, to see each step of a periodic update"""
 MAX_DEPTH = 7
+MOMENTS = {
+    *("exp_avg", "exp_avg_sq", "max_exp_avg_sq", "exp_inf", "momentum_buffer", "sum"),
+    *("square_avg", "grad_avg", "acc_delta", "prev", "step_size"),
+}
+"""torch's names for them, which most other optimizers use too"""
 Place = tuple[Any, ...]
 """the keys and attributes that lead to one kind of state, such as (0, "state", "exp_avg")"""
 Pairs = list[tuple[Tensor, Tensor]]
@@ -42,7 +50,7 @@ class KeptWeights:
         self._optimizers = optimizers
         self._steps = 0
         self._before: dict[Place, Tensor] | None = None  # samples, in a step that is checked
-        self._averages = set[Place]()
+        self._left_alone = set[Place]()  # averages and moments
         self.places = set[Place]()
         self.before_step()
         self.after_step()
@@ -64,10 +72,12 @@ class KeptWeights:
             moved = kept - before[1]
             lag = weights - before[1]
             is_parallel = moved @ lag > 0.99 * moved.norm() * lag.norm()
-            if is_parallel and moved.norm() < 0.75 * lag.norm():
-                self._averages.add(place)
+            is_average = is_parallel and moved.norm() < 0.75 * lag.norm()
             is_near = (kept - weights).norm() < 0.5 * weights.norm()
-            if is_near and place not in self._averages:
+            begins_far = place not in self._before and kept.any() and not is_near
+            if is_average or begins_far or place[-1] in MOMENTS:
+                self._left_alone.add(place)
+            if is_near and place not in self._left_alone:
                 self.places.add(place)
             elif moved.any():  # a starting point stays a copy, however far the weights go
                 self.places.discard(place)

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from decent.errors import ModelError
+from decent.model.kept_weights import KeptWeights
 from decent.runtime.shared.earlier_values import MIXED
 from decent.runtime.training_process.gossip import Gossip
 from runtime.scripts import net
@@ -142,6 +143,48 @@ def test_a_running_average_is_that_of_the_model(make: Callable[..., Gossip]) -> 
     for each in model.parameters():
         lag = each.detach() - optimizer.state[each]["ax"]
         torch.testing.assert_close(lag, torch.full_like(lag, 20 * 0.01), rtol=0, atol=0.03)
+
+
+WITH_MOMENTS: dict[str, dict[str, Any]] = {
+    "Adadelta": {},
+    "Adagrad": {},
+    "Adam": {"amsgrad": True},
+    "Adamax": {},
+    "Muon": {},
+    "NAdam": {},
+    "RAdam": {},
+    "RMSprop": {"centered": True, "momentum": 0.9},
+    "Rprop": {},
+    "SGD": {"momentum": 0.9},
+}
+
+
+@pytest.mark.parametrize("name", WITH_MOMENTS)
+def test_a_loaded_moment_that_equals_the_weights_is_no_copy(name: str) -> None:
+    weights = nn.Parameter(torch.ones(2, 4))
+    weights.grad = torch.ones(2, 4)
+    optimizer = getattr(torch.optim, name)([weights], **WITH_MOMENTS[name])
+    optimizer.step()
+    moments = [each for each in optimizer.state[weights].values() if each.shape == weights.shape]
+    assert moments
+    for moment in moments:
+        weights.data.copy_(moment)
+        assert KeptWeights([optimizer]).places == set()
+
+
+def test_a_moment_of_any_name_may_grow_past_the_weights() -> None:
+    def add_squares(each: Tensor, state: dict[str, Any]) -> None:
+        state["squares"] = state.get("squares", 0) + state["gradient"] ** 2
+
+    weights = nn.Parameter(torch.ones(8))
+    weights.grad = torch.full((8,), 0.25)
+    optimizer = Sum([weights], add_squares)
+    kept = KeptWeights([optimizer])
+    for _ in range(40):
+        kept.before_step()
+        optimizer.step()
+        kept.after_step()
+        assert {place[-1] for place in kept.places} == {"kept"}
 
 
 class Secants(torch.optim.SGD):
