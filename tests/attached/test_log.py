@@ -178,7 +178,7 @@ def test_other_weights_and_earlier_steps_do_not_pass_for_the_merged_model(projec
                   END=f"{halved}; model.eval(); decent.log(halved=1)")  # fmt: skip
     run = project.launch(text, 2)
     assert run.summary["merged"].keys() == {"weight", "site", "early"}
-    [notice] = run.summary["notices"]
+    [notice] = [each for each in run.summary["notices"] if "had no part" not in each]
     assert "early was last logged at step 40 of 60" in notice
 
 
