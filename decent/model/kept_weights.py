@@ -5,7 +5,7 @@ changes. A copy is known by its values, which are near the parameters. A running
 alone: it follows the model anyway, and would add up the noise that the changes cancel.
 
 A moment of the gradients can come near the weights by chance, and a change could make it negative.
-It is known by having begun far from them. If it was loaded, only its name can show that.
+A second moment begins far from them and is never negative. A loaded one is known by its name.
 """
 
 from collections import defaultdict
@@ -74,8 +74,9 @@ class KeptWeights:
             is_parallel = moved @ lag > 0.99 * moved.norm() * lag.norm()
             is_average = is_parallel and moved.norm() < 0.75 * lag.norm()
             is_near = (kept - weights).norm() < 0.5 * weights.norm()
-            begins_far = place not in self._before and kept.any() and not is_near
-            if is_average or begins_far or place[-1] in MOMENTS:
+            begins_far = place not in self._before and not is_near
+            has_squares = begins_far and kept.any() and kept.min() >= 0
+            if is_average or has_squares or place[-1] in MOMENTS:
                 self._left_alone.add(place)
             if is_near and place not in self._left_alone:
                 self.places.add(place)

@@ -187,6 +187,18 @@ def test_a_moment_of_any_name_may_grow_past_the_weights() -> None:
         assert {place[-1] for place in kept.places} == {"kept"}
 
 
+def test_slow_weights_are_found_after_a_long_first_step() -> None:
+    weights = nn.Parameter(torch.tensor([0.01, -0.01]))
+    weights.grad = torch.ones(2)
+    optimizer = Sum([weights], lookahead)
+    kept = KeptWeights([optimizer])
+    for _ in range(40):
+        kept.before_step()
+        optimizer.step()
+        kept.after_step()
+    assert {place[-1] for place in kept.places} == {"kept"}
+
+
 class Secants(torch.optim.SGD):
     """Keeps a history of whole steps, as the L-BFGS of other libraries does."""
 
