@@ -195,7 +195,8 @@ def test_a_script_reaches_its_schedule_by_values_and_is_told_so() -> None:
     ["ConsensusControl", "EventTriggered", "SimilarPeers", "FastLinks", "Matcha", "LateMeans"],
 )
 def test_the_gallery_on_four_processes(name: str) -> None:
-    settings = {"averaging": "gossip", "steps": 200, "task.least_step_s": 0.02}
+    """Sleep sets the pace. Otherwise busy cores would decide whose classes are learned last."""
+    settings = {"averaging": "gossip", "steps": 200, "task.least_step_s": 0.1}
     result = decent.run(schedule=f"{GALLERY}:{name}", workers=4, settings=settings)
     assert result.ok, result.summary["faults"]
     assert result.summary["merged"]["accuracy"] > 0.85
