@@ -23,6 +23,7 @@ pytest_plugins = ["pytester", "suite.plugin", "suite.preloaded"]
 os.environ["DECENT_NO_DISCOVERY"] = "1"  # only tests in their own network namespaces turn it on
 os.environ["DECENT_SEED"] = "0"  # scripts without a seed would pass or fail by chance
 os.environ["DECENT_SITE_SECRET"] = "of the tests"
+os.environ["HF_HUB_ETAG_TIMEOUT"] = "300"  # a cache may be slow, and a huge value overflows
 more = os.environ.get("EXAMPLES")
 providers = sys.modules.get("hypothesis.internal.conjecture.providers")  # not in early versions
 if providers and not more:
