@@ -12,6 +12,7 @@ when a reader of the release before could not read what is written now.
     7    what the release 6cb29501 wrote: further names; checkpoints of gossip hold each edge
     8    what the release 9c0dae53 wrote: recordings have another protocol
     9    what the release ef54d4cb wrote: recordings have another protocol
+    10   what the release 0f713df5 wrote: recordings name the version that made them
 
 Readers call `upgrade_data`, and know nothing of older formats. A kind of file that has changed has
 a module here with its upgrade steps: `from_1` takes what a file of format 1 holds and returns it as

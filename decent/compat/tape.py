@@ -34,6 +34,7 @@ RELEASES = (
     Release("0.7.0", "6cb29501", 7),
     Release("0.8.0", "9c0dae53", 8),
     Release("0.9.0", "ef54d4cb", 9),
+    Release("0.10.0", "0f713df5", 10),
 )
 
 

@@ -14,4 +14,5 @@ RELEASES = [
     "6cb29501",
     "9c0dae53",
     "ef54d4cb",
+    "0f713df5",
 ]

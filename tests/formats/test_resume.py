@@ -7,6 +7,7 @@ import socket
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 import torch
 from cli.conftest import decent
@@ -18,6 +19,7 @@ from decent.launcher.friends.invitation import InvitationCode
 from decent.observe.summary import read_summary
 from decent.runtime.shared.checkpoint_files import Checkpoints
 from decent.worker.codes.coder import IN_FACTORS
+from decent.worker.wire.messages import Content, Terms
 from formats.conftest import Stored, relocate, replace_text
 
 pytestmark = pytest.mark.real
@@ -149,6 +151,11 @@ def test_an_interrupted_trainer_resumes(release: str, stored: Stored) -> None:
         ("ef54d4cb", "broken-gossip", "plain.py", 320),
         ("ef54d4cb", "broken-one-bit", "train.py", 192),
         ("ef54d4cb", "broken-diloco", "train.py", 192),
+        ("0f713df5", "broken-loop", "plain.py", 320),
+        ("0f713df5", "broken-gossip", "plain.py", 320),
+        ("0f713df5", "broken-one-bit", "train.py", 192),
+        ("0f713df5", "broken-diloco", "train.py", 192),
+        ("0f713df5", "broken-factors", "wide.py", 320),
     ],
 )
 def test_an_interrupted_loop_resumes(
@@ -185,6 +192,33 @@ def test_gossip_resumes_in_the_middle_of_an_exchange_of_factors(stored: Stored) 
         assert edge["generation"] == 0
         assert edge["pieces"][0][0] == after["stats"]["completed"] > number + 1
         assert after["stats"]["factored_values"] > before["stats"]["factored_values"]
+
+
+def test_the_default_method_resumes_with_updates_in_one_bit(stored: Stored) -> None:
+    """Worker 0 holds an own update in the dense code, and worker 1 keeps one of each worker."""
+    run = stored("0f713df5", "broken-dense")
+    before = [newest_state(run, me) for me in (0, 1)]
+    updates = [*before[0]["means"]["held"], *before[1]["means"]["history"]["kept"]]
+    assert [msgspec.convert(content, Content).layers for content, *_ in updates] == [1, 1, 1]
+    check_resumes(run, stored("0f713df5", "dense.py"), 320)
+    for me in (0, 1):
+        after = newest_state(run, me)
+        assert after["means"]["forks"] == [0, 0]
+        assert after["stats"]["dense_rounds"] > before[me]["stats"]["dense_rounds"]
+
+
+def test_gossip_resumes_with_halves_in_one_bit(stored: Stored) -> None:
+    """Each end has its z, and its half of the latest exchange in the dense code."""
+    run = stored("0f713df5", "broken-dense-gossip")
+    before = [newest_state(run, me) for me in (0, 1)]
+    for me in (0, 1):
+        [(_, _, (terms, _), *_)] = before[me]["exchanges"]["edges"][1 - me]["pieces"]
+        assert msgspec.convert(terms, Terms).layers == 1
+    check_resumes(run, stored("0f713df5", "dense.py"), 320)
+    for me in (0, 1):
+        after = newest_state(run, me)
+        assert after["exchanges"]["edges"][1 - me]["generation"] == 0
+        assert after["stats"]["completed"] > before[me]["stats"]["completed"]
 
 
 def newest_state(run: Path, me: int) -> dict[str, Any]:
