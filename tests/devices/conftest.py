@@ -1,5 +1,6 @@
 """Compiles the strict device (see `strict/device.cpp`)."""
 
+import hashlib
 import os
 import shutil
 import subprocess
@@ -11,19 +12,34 @@ import torch
 from real.conftest import project as project
 from real.runs import Run
 
+SOURCES = Path(__file__).with_name("strict")
+
 
 @pytest.fixture(scope="session")
-def strict(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def strict(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> Path:
     """The folder that gives a process the device if it is in PYTHONPATH."""
     if shutil.which("g++") is None or torch.accelerator.is_available():
         pytest.skip("needs g++, and a torch without another accelerator")
     folder = tmp_path_factory.mktemp("device") / "strict"
-    shutil.copytree(Path(__file__).with_name("strict"), folder)
+    shutil.copytree(SOURCES, folder)
+    cache = getattr(pytestconfig, "cache", None)  # `-p no:cacheprovider` removes it
+    shutil.copy(_compiled(cache.mkdir("strict") if cache else folder.parent), folder / "device.so")
+    return folder
+
+
+def _compiled(cache: Path) -> Path:
+    """Return the device's library in `cache`. Compile it if the sources or torch have changed."""
+    sources = [(SOURCES / name).read_text() for name in ("device.cpp", "streams.h")]
     library = Path(torch.__file__).parent
     options = [f"-I{library}/include", f"-L{library}/lib", "-ltorch_cpu", "-lc10"]
-    command = ["g++", "-std=c++20", "-shared", "-fPIC", "device.cpp", "-o", "device.so", *options]
-    subprocess.run(command, cwd=folder, check=True)
-    return folder
+    command = ["g++", "-std=c++20", "-shared", "-fPIC", "device.cpp", *options]
+    digest = hashlib.sha256(repr([sources, command, torch.__version__]).encode()).hexdigest()
+    compiled = cache / f"{digest[:16]}.so"
+    if not compiled.exists():
+        partial = compiled.with_suffix(f".{os.getpid()}")  # tests run side by side
+        subprocess.run([*command, "-o", partial], cwd=SOURCES, check=True)
+        partial.replace(compiled)
+    return compiled
 
 
 def with_identical_gradients(
@@ -34,6 +50,7 @@ def with_identical_gradients(
     options = ["-n", "2", "-o", folder / "run", "--set", "work.shared=false"]
     words = ["launch", *options, script, device, values, steps, step_s, shrink]
     variables = {"PYTHONPATH": str(strict), "STRICT_BYTES_PER_S": str(12e9 / shrink)}
+    variables["STRICT_MEMORY_BYTES"] = "0"  # with free memory, a step could copy the whole model
     command = [sys.executable, "-m", "decent", *map(str, words)]
     done = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

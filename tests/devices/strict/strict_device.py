@@ -2,80 +2,55 @@
 
 `device.cpp` has to be compiled to `device.so` beside this file; see `../conftest.py`.
 
-The device computes at once, in the calling thread. Copies on other streams run in threads of their
-own, over a bus of STRICT_BYTES_PER_S. Until one is complete, its target has NaN.
+A missing wait between streams raises a RuntimeError that begins with "missing wait". So does a
+change of pinned memory before the host has waited for its upload, but only in a later call. Until
+a download has arrived, its target holds NaN or -1. `streams.h` has the exact rules.
+
+These environment variables change the device:
+
+    STRICT_BYTES_PER_S      the speed of copies; by default 12e9, as of PCIe 3.0 with 16 lanes
+    STRICT_MEMORY_BYTES     its memory; by default 16 GiB. With 0 it is unlimited and reported as 0
+    STRICT_WITHOUT_FLOAT64  makes it refuse that type, as mps does
 """
 
-import os
-import threading
-import time
+import ctypes
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from queue import Queue
 from types import ModuleType
-from typing import Any
+from typing import NamedTuple
 
 import torch
-from torch.overrides import TorchFunctionMode
 
-BYTES_PER_S = float(os.environ.get("STRICT_BYTES_PER_S", 12e9))
-"""by default that of PCIe 3.0 with 16 lanes"""
-
-
-class Stream:
-    """A queue of copies, or without a `device` the stream that computes. `waited_s` is the time
-    that it has waited for other streams."""
-
-    def __init__(self, device: object = None) -> None:
-        self.waited_s = 0.0
-        self._copies: Queue[tuple[torch.Tensor, torch.Tensor]] = Queue()
-        if device is not None:
-            threading.Thread(target=self._copy_for_ever, daemon=True).start()
-
-    def queue_copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
-        if target.is_floating_point():
-            target.view(-1)[:1].copy_(torch.tensor(torch.nan))
-        self._copies.put((target, source))
-
-    @torch.inference_mode()
-    def _copy_for_ever(self) -> None:
-        while True:
-            target, source = self._copies.get()
-            time.sleep(source.nbytes / BYTES_PER_S)
-            target.copy_(source)
-            del target, source
-            self._copies.task_done()
-
-    def query(self) -> bool:
-        return not self._copies.unfinished_tasks
-
-    def synchronize(self) -> None:
-        self._copies.join()
-
-    def wait_stream(self, other: Stream) -> None:
-        start_s = time.perf_counter()
-        other.synchronize()
-        self.waited_s += time.perf_counter() - start_s
+library = ctypes.CDLL(Path(__file__).with_name("device.so"))
+library.strict_total_bytes.restype = ctypes.c_int64
+library.strict_waited_s.restype = ctypes.c_double
 
 
-class OnStream(TorchFunctionMode):
-    """A context in which copies that do not block are queued on `stream`."""
+class Counts(NamedTuple):
+    """What the device has done since `reset_counts`."""
 
-    def __init__(self, stream: Stream) -> None:
-        super().__init__()
-        self._stream = stream
+    bytes_to_device: int
+    bytes_to_host: int
+    drains: int
+    """calls that blocked the host until all work of the compute stream was complete"""
+    side_waits: int
+    """all other calls that blocked it: those for a side stream, or for an earlier event"""
+    operations: int
+    """kernels and copies, but neither views nor allocations. A `_foreach_` call is one"""
+    allocated: int
+    """the bytes that are allocated now, which a reset does not change"""
+    peak: int
+    """the most bytes that were allocated at once"""
 
-    def __torch_function__(
-        self, function: Any, types: Any, arguments: Any = (), options: Any = None
-    ) -> Any:
-        if not (options or {}).get("non_blocking"):
-            return function(*arguments, **(options or {}))
-        if function.__name__ == "to":
-            source, device = arguments
-            target = torch.empty_like(source, device=device)
-        else:
-            target, source = arguments
-        self._stream.queue_copy(target, source)
-        return target
+
+class Stream(torch.Stream):
+    """A queue of work on the device."""
+
+    @property
+    def waited_s(self) -> float:
+        """The time that this stream has waited for other streams."""
+        return float(library.strict_waited_s(self.stream_id))
 
 
 class Backend(ModuleType):
@@ -83,13 +58,71 @@ class Backend(ModuleType):
     state of its generator is only stored."""
 
     state = torch.zeros(8, dtype=torch.uint8)
+    _fraction = 1.0
 
     Stream = Stream
-    stream = OnStream
-    _computing = Stream()
+    Event = torch.Event
 
-    def current_stream(self, device: object = None) -> Any:
-        return self._computing
+    # for tests
+
+    def counts(self) -> Counts:
+        values = (ctypes.c_int64 * len(Counts._fields))()
+        library.strict_counts(values)
+        return Counts(*values)
+
+    def reset_counts(self) -> None:
+        library.strict_reset_counts(False)
+
+    def sleep(self, seconds: float) -> None:
+        """Keep the current stream busy for `seconds`, and return at once."""
+        library.strict_sleep(ctypes.c_double(seconds))
+
+    # streams
+
+    def current_stream(self, device: object = None) -> Stream:
+        current = torch.accelerator.current_stream()
+        return Stream(stream_id=current.stream_id, device_index=0, device_type=current.device_type)
+
+    @contextmanager
+    def stream(self, stream: torch.Stream) -> Iterator[None]:
+        earlier = torch.accelerator.current_stream()
+        torch.accelerator.set_stream(stream)
+        try:
+            yield
+        finally:
+            torch.accelerator.set_stream(earlier)
+
+    def synchronize(self, device: object = None) -> None:
+        torch.accelerator.synchronize()
+
+    # Memory. The device has no cache, so it reserves exactly what is allocated.
+
+    def mem_get_info(self, device: object = None) -> tuple[int, int]:
+        total = library.strict_total_bytes()
+        return max(0, total - self.memory_allocated()), total
+
+    def memory_allocated(self, device: object = None) -> int:
+        return self.counts().allocated
+
+    def max_memory_allocated(self, device: object = None) -> int:
+        return self.counts().peak
+
+    memory_reserved = memory_allocated
+    max_memory_reserved = max_memory_allocated
+
+    def reset_peak_memory_stats(self, device: object = None) -> None:
+        library.strict_reset_counts(True)
+
+    def empty_cache(self) -> None: ...
+
+    def get_per_process_memory_fraction(self, device: object = None) -> float:
+        return self._fraction
+
+    def set_per_process_memory_fraction(self, fraction: float, device: object = None) -> None:
+        self._fraction = fraction
+        library.strict_set_fraction(ctypes.c_double(fraction))
+
+    # what torch requires of every accelerator
 
     def is_available(self) -> bool:
         return True
@@ -118,8 +151,6 @@ class Backend(ModuleType):
 
 def register() -> None:
     """torch calls this when it is imported."""
-    torch.ops.load_library(Path(__file__).with_name("device.so"))
     torch.utils.rename_privateuse1_backend("strict")
     torch._register_device_module("strict", Backend("torch.strict"))
-    torch.Tensor.record_stream = lambda tensor, stream: None  # a queued copy keeps its tensors
     torch.utils.generate_methods_for_privateuse1_backend()
