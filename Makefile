@@ -181,7 +181,6 @@ $(BASE): pyproject.toml $(CONSTRAINTS) | $(if $(TORCH_BUILD),same-build)
 	@$(INSTALL_TORCH)
 	@echo "installing the other libraries: about 200 MB"
 	@$(PIP) -e .
-	@$(BIN)/python -c 'import decent.worker.codes.kernels'  # compiles them, as a first run would
 	@touch $@
 
 $(TEST): $(BASE)

@@ -30,6 +30,7 @@ from decent.schedule import Agenda, Continuous, Schedule, View, stream
 from decent.schedule import get as get_schedule
 from decent.simulation.cluster import Cluster, Fault, Learner, LedgerStart
 from decent.simulation.cluster import Pace as Pace
+from decent.store import ModelStore
 from decent.topology import Topology
 from decent.worker import (
     Codec,
@@ -137,6 +138,7 @@ def cluster(
                 del written[ledger_start.kept_lines :]
             is_resumed = ledger_start.is_resumed
             ledger = Ledger(written.append, seed, resumed=is_resumed, written=len(written))
+        start = dynamics.initial(initial[me % len(initial)])
         driver = Driver(
             epoch=epoch,
             clock=clock(),
@@ -144,8 +146,8 @@ def cluster(
             guard=Guard(),
             ledger=ledger,
             local_peers=SameMachine() if near else LocalPeers(),
+            store=ModelStore.of_array(start[0]),
         )
-        start = dynamics.initial(initial[me % len(initial)])
         return Worker(me, topology, dynamics, get_schedule(schedule), start, settings, driver)
 
     workers = [make(me, 0, LedgerStart()) for me in range(topology.n)]

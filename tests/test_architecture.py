@@ -27,7 +27,7 @@ LAYERS = [
     {"dynamics", "merge"},
     {"config", "worker"},
     {"model", "transport"},
-    {"learning", "merge_files"},
+    {"learning", "merge_files", "store"},
     {"runtime"},
     {"integrations"},
     {"user_scripts"},

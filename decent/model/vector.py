@@ -151,9 +151,12 @@ def to_vector(model: nn.Module) -> Vector:
 
 
 def add_residual(
-    parameters: Iterable[nn.Parameter], rows: Iterable[Vector], residual: Sequence[float]
+    parameters: Iterable[nn.Parameter],
+    rows: Iterable[Vector],
+    residual: Sequence[float],
+    own: float = 0.0,
 ) -> None:
-    """Add the correction term of the DADAO method, Σ_s residual[s]·rows[s], to the gradients.
+    """Add DADAO's correction, own·x + Σ_s residual[s]·rows[s], to gradients.
 
     `rows` yields an array [S, numel] for each of the `parameters`, in the same order. A parameter
     without a gradient counts as having gradient 0, and a sparse gradient becomes dense, as the sum
@@ -166,7 +169,7 @@ def add_residual(
         for factor, row in zip(residual, slots, strict=True):
             if factor:
                 added += float(factor) * torch.from_numpy(row).view(parameter.shape)
-        added = added.to(parameter.device)
+        added = added.to(parameter.device).add_(parameter.data, alpha=own)
         gradient = parameter.grad
         if gradient is None:
             parameter.grad = added

@@ -4,7 +4,6 @@ from dataclasses import replace
 from multiprocessing.connection import Connection
 
 from decent.errors import DecentError
-from decent.runtime.communicator.calibration import calibrate
 from decent.runtime.communicator.communicator import Communicator
 from decent.runtime.replay.recording import RecordedCommunicator
 from decent.runtime.shared import answers, commands
@@ -19,7 +18,7 @@ def main(connection: Connection, state_fd: int) -> None:
     use_one_thread()
     communicator = None
     try:
-        spec = calibrate(receive_spec(connection))
+        spec = receive_spec(connection)
         if spec.adopts is None:
             command = commands.decode(connection.recv_bytes())
             if not isinstance(command, commands.BeginTraining):

@@ -123,7 +123,6 @@ def _run_rounds(
     if notices := channel.encoding.notices():
         gossip.note(notices=notices)
     channel.end()
-    gossip.sync()
     return curve
 
 
@@ -148,10 +147,6 @@ class RoundsGossip(MeasuredGossip):
         """Send the `outgoing` parcels, and wait for one from each of the `senders`."""
         assert isinstance(self._session, PeerSession)
         return self._session.exchange(outgoing, senders, label)
-
-    def sync(self) -> None:
-        """Give the communicator the model's present parameters."""
-        self._session.sync()
 
     def _choose_method(self, config: Config, *_: Any) -> ExchangeMethod:
         names = round_names.method_labels(config)

@@ -111,6 +111,7 @@ class _ProcessState:
 
     is_downloading: bool = False
     is_waiting: bool = False  # for the exchanges of its latest step
+    is_stepping: bool = False
     wake_s: float = math.inf
     follower: CatchUpPolicy = field(default_factory=CatchUpPolicy)
 
@@ -152,6 +153,8 @@ class Cluster:
     Every message is encoded into frames and decoded again, as in a real run. So a message that
     could not be sent raises a ProtocolError. Without `encodes_heartbeats`, these are handed over
     as they are, which is faster and has the same result.
+
+    With `has_late_jobs`, a store runs its jobs only after a step and in waits, as in a real run.
     """
 
     def __init__(
@@ -170,7 +173,9 @@ class Cluster:
         on_progress: Callable[[Worker], object] = lambda worker: None,
         encodes_heartbeats: bool = True,
         absent: Collection[int] = (),
+        has_late_jobs: bool = False,
     ) -> None:
+        self._has_late_jobs = has_late_jobs
         self._on_progress = on_progress
         self._not_encoded = () if encodes_heartbeats else (m.Beat, m.DeadWorkers)
         self._shares_progress = shares_progress
@@ -201,6 +206,9 @@ class Cluster:
                 self.workers[me].membership.on_end(other, ABSENT)
 
     def _start_worker(self, worker: Worker) -> None:
+        if self._has_late_jobs:
+            worker.jobs.lag = 1
+            worker.jobs.on_added = lambda: None
         worker.start(self.now_s)
         self._after_event(worker)
         self._schedule_next_step(worker)
@@ -343,6 +351,7 @@ class Cluster:
         elif self._shares_progress and progress.waits_from_step() <= progress.step < planned:
             self._act_after(RETRY_S, worker, self._schedule_next_step)
         elif self.learner is not None and progress.step < planned:
+            process.is_stepping = True
             self._act_after(self.durations.next_of(worker.me), worker, self._take_step)
         elif planned and progress.step >= planned and self.merging:
             vector = worker.slots.array[0]
@@ -359,6 +368,9 @@ class Cluster:
             return
         with worker.context.instrument.measured_step():
             self.learner(worker)
+        self._processes[worker.me].is_stepping = False
+        if worker.jobs.waiting:
+            worker.run_jobs(worker.context.clock.steps + 1)
         worker.advance(worker.context.clock.steps + 1, self.now_s)
         self._processes[worker.me].is_waiting = True
 
@@ -385,6 +397,9 @@ class Cluster:
 
     def _after_event(self, worker: Worker) -> None:
         """Take a checkpoint if one is due, send the worker's messages, and plan its wake-up."""
+        while worker.jobs.waiting and not self._processes[worker.me].is_stepping:
+            worker.run_jobs()
+            worker.poll(self.now_s)
         if worker.checkpoint_step <= worker.context.clock.steps:
             self.saved[worker.me].append(worker.checkpoint(self.now_s))
             worker.poll(self.now_s)

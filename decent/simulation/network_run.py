@@ -41,6 +41,7 @@ from decent.simulation.churn import ChurnReplay
 from decent.simulation.cluster import ABSENT, Cluster, step_durations
 from decent.simulation.comparison import SimulatedModelComparison
 from decent.simulation.simulated_run import RunCosts, SimulatedRun, Watch
+from decent.store import ModelStore
 from decent.transport import configured
 from decent.worker import Driver, Ledger, Worker
 from decent.worker.wire.messages import Training
@@ -206,6 +207,7 @@ class NetworkRun(SimulatedRun):
             lr_power=joint_lr_scaling_power(config.make_schedule(), [trainer.optimizer]),
             follow=config.simulation.momentum == "achieved",
         )
+        store = ModelStore.of_array(vector[0])
         worker = Worker(
             me,
             self.topology,
@@ -213,7 +215,7 @@ class NetworkRun(SimulatedRun):
             config.make_schedule(),
             vector,
             settings,
-            Driver(epoch, record=self._open_journal(trace), ledger=ledger),
+            Driver(epoch, record=self._open_journal(trace), ledger=ledger, store=store),
         )
         rates = ScaledRates([trainer.optimizer], lambda: worker.progress)
         self._hooks[me].callback(rates.close)

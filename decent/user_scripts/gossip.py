@@ -102,7 +102,7 @@ class AttachedGossip(Gossip):
         return is_allowed and all(lr_scaling_power(each) == 1 for each in self._state.optimizers)
 
     def communicator_cpu_s(self) -> float:
-        """Return the processor time that the communicator has used; 0 without one."""
+        """Return the processor time of the communicator and of its jobs; 0 without one."""
         return 0.0 if self.peer_session is None else self.peer_session.communicator_cpu_s
 
     # checkpoints
@@ -162,9 +162,15 @@ class AttachedGossip(Gossip):
         """Add the peers' changes to the model."""
         self._session.sync()
 
+    def pause(self, seconds: float) -> None:
+        """Let about this time pass between two steps, in which the exchanges go on."""
+        self._session.pause(seconds)
+
     def poll_while_waiting(self) -> None:
         """Report the status, and handle checkpoints and stop requests, while this worker waits."""
         self._state.progress.poll_end_of_run()
+        if self.peer_session is not None:
+            self.peer_session.run_jobs_if_aside()
         self._while_waiting()
 
     @property

@@ -105,6 +105,11 @@ class ModelSyncPoints:
         others in their place, such as a running average."""
         return not self._values.has_changed()
 
+    @property
+    def _is_intact(self) -> bool:
+        """True unless the script has replaced the parameters that its latest step has left."""
+        return self.has_common_model or self.is_model_unchanged() or self._values.is_clamped()
+
     def change_by_script(self, may_wait: bool) -> float:
         """Return the share of their norm by which the script has moved most weights since a step.
 
@@ -228,7 +233,7 @@ class ModelSyncPoints:
                     flowed_s = min(now_s, reached_s + overtime_s)
                 if now_s > max(reached_s, flowed_s) + patience_s + quiet_s:
                     break
-                time.sleep(POLL_S)
+                self._common.pause(POLL_S)
         self._has_waited = True
         late_s = max(0.0, time.perf_counter() - reached_s - patience_s)
         self._spent_overtime_s += late_s
@@ -260,7 +265,7 @@ class ModelSyncPoints:
                     flowed_s = now_s
                 if now_s > max(reached_s, flowed_s) + patience_s:
                     break
-                time.sleep(min(LONGEST_POLL_S, max(POLL_S, (now_s - start_s) / 100)))
+                common.pause(min(LONGEST_POLL_S, max(POLL_S, (now_s - start_s) / 100)))
         return reached_s - start_s + stalled_s
 
     def _poll_awaited_peers(self, reminder: Reminder, flowed_s: float) -> Sequence[int]:
@@ -278,7 +283,7 @@ class ModelSyncPoints:
         if self._is_flushed:
             self._wait_for_peer_updates(is_used=True)
         is_complete = self.has_common_model or not self._needs_mean
-        self._common.end_without_model(drops_rest=self._is_flushed and is_complete)
+        self._common.end_without_model(self._is_flushed and is_complete, self._is_intact)
 
 
 class MeansOnDemand(ModelSyncPoints):
@@ -299,7 +304,7 @@ class MeansOnDemand(ModelSyncPoints):
         """Hand in the last steps for the merge, and ignore later writes to the model."""
         if not self.has_common_model:
             self.flush()
-        self._common.end_without_model(drops_rest=False)
+        self._common.end_without_model(drops_rest=False, is_intact=self._is_intact)
 
 
 def _bounds(values: Tensor) -> tuple[float, float, Tensor]:

@@ -12,10 +12,10 @@ from decent.errors import RuntimeFault
 from decent.schedule.readings import Outcome
 from decent.worker.bandwidth import TokenBucket
 from decent.worker.contacts.history import ContactHistory
-from decent.worker.costs import RunLoop, WorkCosts, run_here
+from decent.worker.costs import WorkCosts
 from decent.worker.deferred import DeferredWork
-from decent.worker.handover import ModelCopyLag
 from decent.worker.instrument import Instrument
+from decent.worker.jobs import Jobs
 from decent.worker.pace import StepClock
 from decent.worker.peers.staleness import Staleness
 from decent.worker.slots import Array
@@ -26,6 +26,8 @@ Record = Callable[[dict[str, Any]], None]
 """writes one event of the trace"""
 MAX_TRACED_REFUSALS = 100
 """refusals that are written to the trace; a stranger that keeps trying must not fill the disk"""
+LEAD_STEPS = 1.25
+"""A job runs when the present step ends. The quarter is for steps that take longer than usual."""
 
 
 @dataclass(frozen=True)
@@ -72,8 +74,8 @@ class Limits:
     merges_whole: bool = True
     """whether the final merge of the default method sends whole models, because that is cheap"""
     dense_from: float = 1 << 17
-    """the fewest values for which the default method uses the dense code. A smaller model would not
-    repay the time that the compiled loops take to load"""
+    """the fewest values for which the dense code is used. For a smaller model, the sparse code
+    takes little time, and is more precise"""
     least_pieces: int = 4
     """Such a model has about so many pieces or more, so that each arrives soon after it is read."""
     gossip_piece: int = 1 << 17
@@ -81,20 +83,20 @@ class Limits:
     costs: WorkCosts = field(default_factory=WorkCosts)
     effort: float = 1.0
     """the fraction of its usual processor time that the default method takes"""
+    job_share: float = 1.0
+    """the share of training's time that the store may take for signs and factors"""
     weighs_by_speed: bool = False
     """whether the share of a worker in the default method follows from its speed and its data"""
     alone: bool = False
     """whether one worker of several may end with a merge of its own model only"""
     least_effort: float = 1.0
-    """Dense codes lower `effort` to this, as far as they still send each value every other step."""
+    """Dense codes lower `job_share` to this, if they still send each value every other step."""
     wait: float | None = 0.0
     """the share of the time that steps may wait for exchanges; None lets `step_wait` choose"""
     keeps_ratio: bool = False
     """whether steps wait until their contacts are made (see `contacts.ratio`)"""
     sites: SiteLimits | None = None
     """None unless the workers have private data"""
-    waits_before_training: bool = True
-    """whether a worker that is ready may wait for others, so that its first step is not timed"""
 
 
 class LocalPeers:
@@ -206,6 +208,7 @@ class Context:
     local_peers: LocalPeers = field(default_factory=LocalPeers)
     now_s: float = -math.inf  # time of the current event
     deferred: DeferredWork = field(default_factory=DeferredWork)
+    jobs: Jobs = field(default_factory=Jobs)
     cut: int = 0  # index of the latest checkpoint (see `checkpoint`)
     is_leaving: bool = False  # on purpose, before the merge
     greetings: int = 0  # how often a peer was met or has restarted
@@ -223,12 +226,13 @@ class Context:
     take_written: Callable[[range], bool] = lambda chunks: False
     """returns whether a script has written to these chunks, apart from optimizer steps, since the
     last call"""
-    run_loop: RunLoop = run_here
-    handover: ModelCopyLag = field(default_factory=ModelCopyLag)
+    read_model: Callable[[], None] = lambda: None
+    """queues the jobs that bring the latest parameters into the slots, unless they are there"""
+    pause_s: float = 0.0  # what a wait for the peers costs training, apart from the wait itself
     set_lr_factor: Callable[[float], None] = lambda factor: None
-    """is called inside the guard of the state, with the factor for the optimizer's learning rate"""
+    """is called with the factor for the optimizer's learning rate"""
     on_new_constants: Callable[[], None] = lambda: None
-    """is called inside the guard, so that no step uses the residual of DADAO's earlier ones"""
+    """is called at once, so that no step uses the residual of DADAO's earlier ones"""
     history: ContactHistory | None = None
     """only with a user's schedule"""
     staleness: Staleness = field(default_factory=Staleness)
@@ -244,6 +248,16 @@ class Context:
     def time(self) -> float:
         """The time of the current event, measured in this worker's training steps."""
         return self.clock.time(self.now_s)
+
+    @property
+    def lead_s(self) -> float:
+        """How long before its result is needed a job has to be queued."""
+        return LEAD_STEPS * self.jobs.lag * self.clock.step_s
+
+    def read_model_now(self) -> None:
+        """Bring the latest parameters into the slots, while training waits for this worker."""
+        self.read_model()
+        self.jobs.finish()
 
     def send(
         self, to: int, kind: type[m.Message], payload: Array | None = None, **fields: Any

@@ -1,9 +1,9 @@
-"""The processor time of the default method, and the threads that a driver lends it."""
+"""The time that the codes take on a device."""
 
-from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple
 
-from decent.worker.slots import Array
+HOST_BIT_S = 8e-9
+"""The part of `WorkCosts.factor_bit_s` in which the host rounds and compresses the factors."""
 
 
 class WorkCosts(NamedTuple):
@@ -35,15 +35,14 @@ class WorkCosts(NamedTuple):
             return self.send_s + peers * self.receive_s
         return self.scan_s + (1 + peers) * self.sparse_s / 6  # a sent value takes six bits
 
+    @classmethod
+    def measured(cls, send_s: float, receive_s: float) -> WorkCosts:
+        """Return the costs on a device that needs these times for signs.
 
-class RunLoop(Protocol):
-    """Runs a loop of `kernels` over so many `groups`, and adds up what its parts return."""
-
-    def __call__[Sum: (float, Array)](
-        self, loop: Callable[..., Sum], groups: int, *arguments: Any
-    ) -> Sum: ...
-
-
-def run_here[Sum: (float, Array)](loop: Callable[..., Sum], groups: int, *arguments: Any) -> Sum:
-    """Run a loop of `kernels` in the calling thread."""
-    return loop(0, groups, *arguments)
+        Its other work is taken to be faster or slower alike, but the host finishes the factors.
+        """
+        usual = cls()
+        speed = (send_s + receive_s) / (usual.send_s + usual.receive_s)
+        bit_s = HOST_BIT_S + speed * (usual.factor_bit_s - HOST_BIT_S)
+        scan_s = speed * usual.scan_s
+        return cls(scan_s, usual.sparse_s, send_s, receive_s, speed * usual.factors_s, bit_s)

@@ -1,10 +1,10 @@
-"""A queue for work that has to wait while the optimizer holds the lock on the parameters.
+"""A queue for work that has to wait for the parameters, because the slots lack the latest steps.
 
-Such work runs inside the guard of the state. If the guard raises `ParametersLocked`, the work waits
-in this queue, and the driver tries again: first soon, then less often, and at once when a local
-step has ended. Other work does not wait: heartbeats, greetings and the merge. A packet in the queue
-is like one that is still in the network. If too many packets wait, further ones are dropped, and
-their senders repeat them. The worker's own work is never dropped.
+Work that raises `ParametersLocked` waits in this queue, and the driver tries again: first soon,
+then less often, and at once when a local step has ended. Other work does not wait: heartbeats,
+greetings and the merge. A packet in the queue is like one that is still in the network. If too many
+packets wait, further ones are dropped, and their senders repeat them. The worker's own work is
+never dropped.
 """
 
 import math
@@ -22,11 +22,11 @@ Action = Callable[[], None]
 
 
 class ParametersLocked(Exception):
-    """Raised when the optimizer holds the lock on the worker's parameters."""
+    """Raised when the worker's parameters cannot be used before the running step ends."""
 
 
 class DeferredWork:
-    """Runs callbacks under the reentrant lock `guard`, and queues them while it is busy."""
+    """Runs callbacks, and queues those that have to wait. A test's `guard` can make all wait."""
 
     def __init__(self, guard: AbstractContextManager[object] | None = None) -> None:
         self.guard = guard or nullcontext()

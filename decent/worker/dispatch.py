@@ -18,7 +18,7 @@ from decent.worker.step_wait import StepWait
 from decent.worker.wire import messages as m
 
 USES_STATE = m.ChunkRequest, m.Reply, m.Decline, m.Mix, m.Show, m.Shown, m.Rounded
-"""messages that cannot be handled while the optimizer uses the state"""
+"""messages that may have to wait for the parameters"""
 
 
 @dataclass
@@ -97,10 +97,12 @@ class PacketDispatcher:
                 for_receipts=probe.for_receipts,
             )
             key = "probe", probe.src, probe.for_receipts
+            if not self.method.reductions.started:  # an answer may wait for a job
+                answer = partial(context.jobs.after, answer)
             context.deferred.run_or_drop(key, answer, context.now_s)
 
     def _handle_when_free(self, packet: m.Packet) -> None:
-        """Handle a packet now, or when the optimizer does not use the state any more."""
+        """Handle a packet now, or when the parameters that it needs are there."""
         if isinstance(packet.message, m.ReduceMessage):
             self.method.receive_from_tree(packet.message, packet.payload)
         elif isinstance(packet.message, USES_STATE):
@@ -114,14 +116,14 @@ class PacketDispatcher:
         peer = self.membership.peers.get(packet.message.src)
         if peer is not None and not self.membership.is_stale(peer, packet.message):
             self._dispatch(peer, packet)
-            self._adapt_momentum(has_lock=isinstance(packet.message, USES_STATE))
+            self._adapt_momentum(may_change_state=isinstance(packet.message, USES_STATE))
             self.wait.poll()
 
-    def _adapt_momentum(self, has_lock: bool) -> None:
+    def _adapt_momentum(self, may_change_state: bool) -> None:
         """Follow the rate of exchanges, unless the steps wait so that it is the planned one."""
         if not isinstance(self.wait, RatioWait):
             self.momentum.adapt_to_rate(self.context.time)
-        elif has_lock and self.wait.has_lost_ratio:
+        elif may_change_state and self.wait.has_lost_ratio:
             before = self.method.slots.system
             self.momentum.adapt_to_rate(self.context.time)
             if self.method.slots.system is not before:

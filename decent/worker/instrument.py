@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 
@@ -11,27 +11,12 @@ from decent.worker.wire.messages import Content
 Array = np.ndarray[Any, Any]
 
 
-class FullUpdate(Protocol):
-    """An update with a value for every parameter of a piece."""
-
-    def values_in(self, start: int, stop: int, factor: float) -> Array:
-        """Return the values from `start` to `stop`, times `factor`."""
-
-
-class DenseUpdate(FullUpdate, Protocol):
-    """The part of `codes.dense.DenseVector` that drivers need."""
-
-    bits: int
-    scales: Array
-    codes: Array
-
-
 class Instrument:
     """Receives every change of one worker's state. All methods do nothing here; override some of
     them to measure something, as `Ledger` does."""
 
-    def measured_step(self) -> AbstractContextManager[object]:
-        """Return a context to be entered around a local step that runs in this process."""
+    def measured_step(self, span: slice = slice(None)) -> AbstractContextManager[object]:
+        """Return a context in which steps or jobs may change this `span` of the parameters."""
         return nullcontext()
 
     def on_steps(self, steps: int) -> None:
@@ -57,19 +42,8 @@ class Instrument:
     def on_overwrite(self, chunk: int, slot: int, difference: Array) -> None:
         """Observe a local write that changes state vector `slot` of `chunk` by `difference`."""
 
-    def on_sparse(self, chunk: int, positions: Array, values: Array) -> None:
-        """Observe that `values` are added to the parameters at `positions`, all in `chunk`."""
-
     def on_update(self, content: Content, check: int, positions: Array, values: Array) -> None:
-        """Observe that a sparse update adds `values` to the common model."""
-
-    def on_dense(self, chunks: range, update: FullUpdate, factor: float) -> None:
-        """Observe that `factor` times a dense update is added to the parameters in `chunks`."""
-
-    def on_dense_update(
-        self, content: Content, check: int, chunks: range, update: FullUpdate, factor: float
-    ) -> None:
-        """Observe that `factor` times a dense update is added to the common model."""
+        """Observe that an update adds `values` to the common model. They may be only a sample."""
 
     def on_exchange(
         self, peer: int, peer_epoch: int, initiator: bool, seq: int, chunks: list[int]

@@ -186,7 +186,7 @@ class Lockstep(StepWait):
             self._given_up_in = self._attempt
         if self._given_up_in == self._attempt:
             allowed_s = 0.0
-        pause_s = self._context.handover.pause_s
+        pause_s = self._context.pause_s
         times_s = {k: each + pause_s for k, each in self.exchanges.exchange_times_s().items()}
         self.awaited = {k for k in self._connected(times_s) if times_s[k] <= allowed_s}
         self.has_spare_time = all(2 * times_s[k] <= allowed_s for k in self.awaited)

@@ -7,8 +7,8 @@ from typing import Literal
 from decent.schedule import Continuous, Schedule
 from decent.worker.codes.codecs import Codec, Sign
 from decent.worker.context import Context, Limits, LocalPeers, Record
-from decent.worker.costs import RunLoop, run_here
 from decent.worker.deferred import DeferredWork
+from decent.worker.jobs import Store
 from decent.worker.ledger.ledger import Ledger
 from decent.worker.pace import StepClock
 
@@ -64,7 +64,7 @@ class RunSettings:
 
 @dataclass(frozen=True)
 class Driver:
-    """The clock, trace, lock and ledger that a worker gets from the program that runs it."""
+    """The clock, trace, store and ledger that a worker gets from the program that runs it."""
 
     epoch: int = 0
     """a number that increases whenever this worker starts again"""
@@ -76,8 +76,8 @@ class Driver:
     """records every change of the state for an audit"""
     local_peers: LocalPeers = field(default_factory=LocalPeers)
     """gives access to peers on the same machine"""
-    run_loop: RunLoop = run_here
-    """runs the loops of the dense code, perhaps in several threads"""
+    store: Store | None = None
+    """runs each job at once, on row 0 of the state. Without it, the driver takes the jobs"""
 
 
 def make_context(me: int, settings: RunSettings, driver: Driver) -> Context:
@@ -91,5 +91,4 @@ def make_context(me: int, settings: RunSettings, driver: Driver) -> Context:
         driver.record,
         driver.local_peers,
         deferred=DeferredWork(driver.guard),
-        run_loop=driver.run_loop,
     )

@@ -1,8 +1,9 @@
 """A worker's state: S vectors (*slots*) of d values, such as parameters and momentum, in chunks.
 
-Row 0 of the array holds the live parameters. The other rows are stored in the system's relative
-basis (`System.basis`), w_s = slot_s − (k_s/k_0)·slot_0, in which a gradient step changes row 0
-only. So an optimizer may write to row 0 in place at any time, and no other row has to follow.
+Row 0 of the array holds the parameters: in a simulation the live ones, and in a real run those that
+were read last (see `runtime.communicator.host_copy`). The other rows are stored in the system's
+relative basis (`System.basis`), w_s = slot_s − (k_s/k_0)·slot_0, in which a gradient step changes
+row 0 only. So row 0 may get a step at any time, and no other row has to follow.
 
 To bring chunk c from local time t₀ under system P to time t under system Q takes one small matrix,
 T_Q · exp(A_P (t − t₀)) · T_P⁻¹, which is applied to the S rows of the chunk while they are in the
@@ -13,18 +14,16 @@ tenth of the momentum is due.
 """
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
 
 from decent.dynamics import System
 from decent.errors import DynamicsError, ModelError
-from decent.worker.instrument import DenseUpdate, Instrument
+from decent.worker.instrument import Instrument
 
 Array = np.ndarray[Any, Any]
-DenseChange = Sequence[tuple[DenseUpdate, float]]
-"""updates that are added one after the other, each with its factor; none for another code"""
 
 SAFE_SCALE = 1e-3
 """coefficients from this to its inverse may scale a difference without overflow in float32"""
@@ -56,8 +55,7 @@ def _tiles(size: int) -> Iterator[slice]:
 class Slots:
     """A worker's parameters and momentum vectors: `array` (S, d), float32 or 64, changed in place.
 
-    The array is given in the original basis and converted to the relative basis here. Call the
-    methods only inside the guard of the state (see `deferred`).
+    The array is given in the original basis and converted to the relative basis here.
     """
 
     def __init__(self, array: Array, system: System, chunk: int) -> None:
@@ -72,18 +70,14 @@ class Slots:
         self.chunks = -(-self.values // chunk)
         self.systems = [system] * self.chunks  # the system with which each chunk last drifted
         self.instrument = Instrument()
-        self.before_change: Callable[[int, bool], None] = lambda chunk, mixed: None
-        """is called before row 0 of a chunk changes, so that the driver can keep its values.
-        `mixed` is false if the chunk only drifts"""
-        self.before_sparse_change: Callable[[int, Array], None] = lambda chunk, positions: None
-        """is called in its place if only these positions of row 0 change"""
-        self.before_dense_change: Callable[[range, DenseChange], Array | None] = lambda *_: None
-        """is called in its place for a range of chunks. If it returns an array, the caller copies
-        their values there"""
+        self.before_change: Callable[[int], None] = lambda chunk: None
+        """is called before row 0 of a chunk changes, so that the driver can pass that on"""
+        self.on_replaced: Callable[[], None] = lambda: None
+        """is called when all of row 0 has new values that owe nothing to the former ones"""
         self._max_norm = math.sqrt(np.finfo(array.dtype).max)  # its square is still finite
         self._times = [0.0] * self.chunks
         self._resting = [not array[1:].any()] * self.chunks
-        self._frozen = False
+        self.is_frozen = False
 
     def slice_of(self, chunk: int) -> slice:
         """Return the slice of the flat parameter vector that `chunk` covers."""
@@ -113,7 +107,7 @@ class Slots:
 
     def drift(self, chunk: int, time: float) -> None:
         """Apply the pending momentum and outer steps to `chunk`, up to local `time`."""
-        if self._frozen:
+        if self.is_frozen:
             return
         old = self.systems[chunk]
         new = self.system
@@ -133,7 +127,7 @@ class Slots:
 
     def freeze(self) -> None:
         """Stop all momentum updates, because a merge reads the parameters as they are now."""
-        self._frozen = True
+        self.is_frozen = True
 
     def settle_momentum(self) -> None:
         """Apply all remaining momentum to the parameters, then stop momentum updates.
@@ -210,7 +204,7 @@ class Slots:
                     if not math.sqrt(squared) < max_size:
                         return None
                     if squared <= SMALL**2 * tile.stop or tile.stop == difference.size:
-                        self.before_change(chunk, True)
+                        self.before_change(chunk)
                         known = slice(added, tile.stop)
                         multiples.add(sign, difference[known], rows[:, known])
                         added = tile.stop
@@ -243,7 +237,7 @@ class Slots:
         alone = self.system.inverse @ identity[0] - of_mean
         self.instrument.on_mix(chunk, steps, float(np.linalg.norm(steps)), alone)
         self.instrument.on_mix(chunk, difference, size, of_mean)
-        self.before_change(chunk, True)
+        self.before_change(chunk)
         weights = outer.astype(rows.dtype)
         for tile in _tiles(len(mean)):
             rows[0, tile] = mean[tile]
@@ -271,41 +265,11 @@ class Slots:
         difference = values - self.read(chunk, slot)
         self.instrument.on_overwrite(chunk, number, difference)
         if number == 0:
-            self.before_change(chunk, True)
+            self.before_change(chunk)
         _ScaledRowAdder(self.system.basis[:, number]).add(
             1.0, difference, self.array[:, self.slice_of(chunk)]
         )
         self._resting[chunk] = False
-
-    def add_sparse(self, positions: Array, values: Array) -> None:
-        """Add `values` to the parameters at the ascending indices `positions`.
-
-        There must be no other slot.
-        """
-        for chunk, where in self.group_by_chunk(positions) if positions.size else ():
-            self.before_sparse_change(chunk, positions[where])
-            self.instrument.on_sparse(chunk, positions[where], values[where])
-        self.array[0][positions] += values
-
-    def group_by_chunk(self, positions: Array) -> Iterator[tuple[int, slice]]:
-        """Group ascending parameter indices by chunk: yield (chunk, slice of `positions`)."""
-        chunks = range(positions[0] // self.chunk, positions[-1] // self.chunk + 1)
-        edges = np.searchsorted(positions, np.arange(chunks.start, chunks.stop + 1) * self.chunk)
-        for chunk, start, stop in zip(chunks, edges.tolist(), edges[1:].tolist(), strict=False):
-            if start < stop:
-                yield chunk, slice(start, stop)
-
-    def assign(self, chunks: range, values: Array) -> None:
-        """Overwrite the parameters in `chunks` with exactly `values`.
-
-        There must be no other slot.
-        """
-        for chunk, where in self.slices_within(chunks):
-            span = self.slice_of(chunk)
-            new = values[where]
-            self.instrument.on_overwrite(chunk, 0, new - self.array[0, span])
-            self.before_change(chunk, True)
-            self.array[0, span] = new
 
     def in_original_basis(self) -> Array:
         """Return a copy of the state vectors, converted from the storage basis to the original."""
@@ -322,6 +286,7 @@ class Slots:
         self.systems = [self.system] * self.chunks
         self._times = [time] * self.chunks
         self._resting = [not self.array[1:].any()] * self.chunks
+        self.on_replaced()
 
     def replace(self, state: Array, time: float, between: Callable[[], None]) -> None:
         """Do as `reset` in mid-training, where the ledger has to see the change."""
@@ -350,6 +315,7 @@ class Slots:
         self._times = list(state["times"])
         self._resting = list(state["resting"])
         self.array[:] = state["array"]
+        self.on_replaced()
 
     def _has_pending_update(self, chunk: int, time: float) -> bool:
         """Return whether momentum or an outer step would change `chunk` by local `time`."""
@@ -363,7 +329,7 @@ class Slots:
     def _apply_matrix(self, chunk: int, change: Array) -> None:
         """Compute rows += change @ rows, but write only the rows that change."""
         self.instrument.before_drift(chunk, change)
-        self.before_change(chunk, False)
+        self.before_change(chunk)
         rows = self.array[:, self.slice_of(chunk)]
         sums = [_combine_rows(coefficients, rows) for coefficients in change]
         for row, added in zip(rows, sums, strict=True):

@@ -177,7 +177,7 @@ class StepWait:
         assert self._since_s is not None
         context = self._context
         waited_s = min(self.limit_s, max(0.0, context.now_s - self._since_s))
-        waited_s += context.handover.pause_s
+        waited_s += context.pause_s
         context.stats.waiting_s += waited_s
         self._since_s += waited_s
         self._credit -= max(0.0, waited_s / median_low(self._steps_s) - self._idle)
@@ -198,7 +198,7 @@ class StepWait:
             return
         share = self.share
         step_s = median_low(self._steps_s)
-        pause_s = self._context.handover.pause_s
+        pause_s = self._context.pause_s
         costs = {k: (s + pause_s) / step_s for k, s in self.exchanges.exchange_times_s().items()}
         if (least := min(costs.values(), default=math.inf)) < math.inf:
             self._context.stats.exchange_share = least

@@ -1,11 +1,11 @@
 """One worker as a state machine: (state, event) → packets in an outbox.
 
 It has no clock, socket, thread or torch. A driver passes events and the time in seconds, sends the
-packets in `outbox`, and calls `poll` at the time `wake_s()`. `simulation` and `runtime` drive this
-same class.
+packets in `outbox`, has a store run the `jobs`, and calls `poll` at the time `wake_s()`.
+`simulation` and `runtime` drive this same class.
 
     start       the driver is ready to carry messages
-    advance     local gradient steps are done (the optimizer has written row 0 of the slots)
+    advance     local gradient steps are done
     receive     a packet has arrived
     poll        time has passed
     meet        the script needs the mean of all models now
@@ -25,6 +25,7 @@ from decent.worker.contacts.observer import Observer
 from decent.worker.contacts.ratio import RatioWait
 from decent.worker.contacts.scheduled import ScheduledContacts, make_agenda
 from decent.worker.dispatch import PacketDispatcher
+from decent.worker.jobs import Jobs
 from decent.worker.lockstep import Lockstep
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.memos import Memos
@@ -80,7 +81,7 @@ def _make_membership(method: AveragingMethod) -> Membership:
 class Worker:
     """The communication protocol of worker number `me`, as a state machine without I/O.
 
-    `state` (S, d) is changed in place; row 0 holds the live parameters.
+    `state` (S, d) is changed in place; row 0 holds the parameters (see `slots`).
     """
 
     def __init__(
@@ -104,6 +105,11 @@ class Worker:
         system = system_on(dynamics, topology, share)
         check_system(dynamics.name, system, isolated=isinstance(schedule, Never))
         self.slots = slots = Slots(state, system, context.limits.chunk)
+        self._store = driver.store
+        if driver.store is not None:
+            self.jobs.lag = 0
+            self.jobs.on_added = self.run_jobs
+            self.jobs.finish = self._finish_jobs
         graph, members = graph_and_members(context, topology, settings)
         founder = me if members is None else me % topology.n  # a later worker has the rates of one
         rates = topology.neighbours(founder)
@@ -117,7 +123,7 @@ class Worker:
 
         agenda = make_agenda(context, schedule, topology, settings, founder)
         if is_own(schedule):
-            context.history = ContactHistory(slots.array[0])
+            context.history = ContactHistory(context.jobs, slots.array[0])
             observer = Observer(me, graph, peers, progress, context.history)
             agenda.moment.readings.source = observer.read
         meter = RateMeter(sum(rates.values()) * share, agenda.moment)
@@ -216,6 +222,24 @@ class Worker:
         return self.context.outbox
 
     @property
+    def jobs(self) -> Jobs:
+        """The jobs that the driver has to pass to the store."""
+        return self.context.jobs
+
+    def run_jobs(self, step: int | None = None) -> None:
+        """Run the waiting jobs in the driver's store, which has the steps up to `step`."""
+        assert self._store is not None
+        step = self.context.clock.steps if step is None else step
+        if waiting := [*self.jobs.waiting]:
+            self.jobs.waiting.clear()
+            results = self._store.run_now(waiting, step, self.context.instrument.measured_step)
+            self.jobs.on_results(results, waiting[-1][0], step)
+
+    def _finish_jobs(self) -> None:
+        while self.jobs.waiting:
+            self.run_jobs()
+
+    @property
     def ready(self) -> bool:
         """Whether training may begin: every neighbour has answered our greeting, or is given up.
 
@@ -265,8 +289,7 @@ class Worker:
     def on_ready(self) -> None:
         """Exclude the first training step from the speed measurements, because it may include a
         long wait for other machines."""
-        if self.context.limits.waits_before_training:
-            self.method.on_ready()
+        self.method.on_ready()
 
     def plan(self, steps: int) -> None:
         """Begin a schedule that has waited for the length of the training: its steps, or ticks."""
@@ -344,13 +367,10 @@ class Worker:
         self._dispatcher.receive(packet)
 
     def refresh(self, now_s: float) -> None:
-        """Apply the pending momentum updates to all chunks, before a gradient is computed. Raise
-        ParametersLocked if the optimizer holds the lock."""
+        """Apply the pending momentum updates to all chunks, before a gradient is computed."""
         self.context.now_s = now_s
         for chunk in range(self.slots.chunks):
-            with (
-                self.context.deferred.guard
-            ):  # for each chunk, so that the optimizer waits for one only
+            with self.context.deferred.guard:
                 self.slots.drift(chunk, self.context.time)
             self.context.keep_alive()
 
@@ -360,6 +380,7 @@ class Worker:
         """Take and return a checkpoint, between two local steps. The next `poll` handles the
         messages that have waited for it."""
         self.context.now_s = now_s
+        self.context.read_model_now()
         return self.checkpoints.take()
 
     def restore(self, tree: Tree) -> None:
@@ -449,6 +470,7 @@ class Worker:
 
     def meet(self, now_s: float) -> None:
         """Ask all workers for the mean of their models after the present step (see `meetings`)."""
+        self.context.read_model_now()
         self.refresh(now_s)
         self.exchanges.mixing.check(self.slots.array[0])
         self.method.meetings.call()
@@ -461,6 +483,8 @@ class Worker:
         call the worker makes no more steps, and starts no exchange.
         """
         self.run_progress.ended = True
+        if round == 0:
+            self.context.read_model_now()
         self.refresh(now_s)
         self.exchanges.mixing.check(vector)
         self.means.end()

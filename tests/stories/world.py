@@ -17,6 +17,7 @@ import numpy as np
 from decent import config as configs
 from decent.runtime.shared.network_model import Network
 from decent.simulation.cluster import Cluster, LedgerStart, Pace
+from decent.store import ModelStore
 from decent.topology import Link
 from decent.transport import configured
 from decent.worker import Driver, Packet, Worker
@@ -188,6 +189,7 @@ class World:
             make=self._make,
             shares_progress=self._config.shares_progress and not (story.divided or story.private),
             encodes_heartbeats=False,
+            has_late_jobs=os.environ.get('LATE')=='1',
         )
         self._scripts = None
         if story.divided:
@@ -231,7 +233,11 @@ class World:
         dynamics = config.make_dynamics()
         state = dynamics.initial(self._first.copy())
         trace: list[dict[str, Any]] = []
-        driver = Driver(epoch, record=lambda each: each["event"] == "fault" and trace.append(each))
+        driver = Driver(
+            epoch,
+            record=lambda each: each["event"] == "fault" and trace.append(each),
+            store=ModelStore.of_array(state[0]),
+        )
         schedule = config.make_schedule()
         with patch.object(tensors, "WIDE", 32):
             worker = Worker(me, self._topology, dynamics, schedule, state, self._settings, driver)

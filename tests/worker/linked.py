@@ -10,9 +10,10 @@ import numpy as np
 from decent import config as configs
 from decent.runtime.shared.network_model import Network
 from decent.simulation.cluster import Cluster, Pace
+from decent.store import ModelStore
 from decent.topology import Link
 from decent.transport import configured
-from decent.worker import Packet, Worker
+from decent.worker import Driver, Packet, Worker
 from decent.worker.wire import messages as m
 
 VALUES = 16384
@@ -57,12 +58,12 @@ class LinkedRun:
         settings = replace(settings, limits=replace(settings.limits, **LIMITS | limits))
         self._random = np.random.default_rng(0)
         start = self._random.normal(size=VALUES).astype(np.float32)
-        self.workers = [
-            Worker(
-                me, topology, dynamics, config.make_schedule(), dynamics.initial(start), settings
-            )
-            for me in range(n)
-        ]
+        self.workers = []
+        for me in range(n):
+            state = dynamics.initial(start)
+            driver = Driver(store=ModelStore.of_array(state[0]))
+            schedule = config.make_schedule()
+            self.workers.append(Worker(me, topology, dynamics, schedule, state, settings, driver))
         for worker in self.workers:
             worker.run_progress.training = m.Training(config.steps, part=m.Part(1 / n))
         self.stats = [each.context.stats for each in self.workers]

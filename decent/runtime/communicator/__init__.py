@@ -1,9 +1,9 @@
 """The process that talks to peers, next to the training process. It imports no torch.
 
-The communicator never blocks. If it does not get the state within 5 ms, the work that needs the
-state is queued, and everything else continues. Work on the whole vector is done in spans, with
-heartbeats in between. So neither an optimizer step of 20 s nor a model of 10⁹ values makes peers
-consider a worker dead.
+It decides, and gives the arithmetic on the model to training, as jobs. It waits for their results
+only while training waits for it. Work on the whole vector is done in spans, with heartbeats in
+between. So neither an optimizer step of 20 s nor a model of 10⁹ values makes peers consider a
+worker dead.
 
 One connection per edge. Both ends use it, so a worker that cannot be reached from outside can still
 take part. `search` finds out which of them can connect, or whether they need a relay.

@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 
-from decent.runtime.shared.shared_state import SharedState
 from decent.worker import Packet, Worker
 from decent.worker.wire import messages as m
 
@@ -29,12 +28,12 @@ MAX_DEFERRED = 256
 class DriftTask:
     """Applies pending momentum to parameter chunks that no exchange has touched for a while.
 
-    It also publishes the residual that training adds to the gradients.
+    `on_new_residual` is called when the correction of the gradients has other coefficients.
     """
 
-    def __init__(self, worker: Worker, shared: SharedState) -> None:
+    def __init__(self, worker: Worker, on_new_residual: Callable[[], None]) -> None:
         self._worker = worker
-        self._shared = shared
+        self._on_new_residual = on_new_residual
         self._system: Any = None
         self._max_age = math.inf
         """local time after which a chunk has to be updated"""
@@ -73,15 +72,10 @@ class DriftTask:
         self._worker.slots.drift(chunk, self._worker.context.time)
 
     def _publish_residual(self) -> None:
-        """Write the coefficients of the gradient correction to shared memory, for training.
-
-        All slots are refreshed at the same time, so that no local step uses a new residual with old
-        slots.
-        """
-        residual = self._worker.slots.system.relative.residual
-        if residual.any() or self._shared.residual.any():
+        """Refresh all slots, so that no local step uses a new residual with old slots."""
+        if self._worker.slots.system.relative.residual.any():
             self._worker.refresh(self._worker.context.now_s)
-        self._shared.residual[:] = residual
+            self._on_new_residual()
 
 
 class KeepAlive:

@@ -9,8 +9,11 @@ It ends when the training process ends, for whatever reason.
 
 import math
 import time
+from collections import deque
 from collections.abc import Iterator
+from dataclasses import replace
 from enum import Enum, auto
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, assert_never
@@ -21,17 +24,15 @@ from decent.files.worker_log import say
 from decent.runtime.communicator.background_tasks import DriftTask, KeepAlive
 from decent.runtime.communicator.communicator_files import CommunicatorFiles
 from decent.runtime.communicator.connections import ConnectionEvent
-from decent.runtime.communicator.demand import ParameterCopyRequests
+from decent.runtime.communicator.host_copy import HostCopy
 from decent.runtime.communicator.network import WorkerSockets
-from decent.runtime.communicator.threads import LoopThreads
 from decent.runtime.data.leases import PeerProgress
-from decent.runtime.shared import answers, commands
+from decent.runtime.shared import answers, commands, ring
 from decent.runtime.shared.communicator_process import CommunicatorSpec, encode
 from decent.runtime.shared.endpoints import Endpoints
-from decent.runtime.shared.locks import ChunkLock
 from decent.runtime.shared.shared_state import SharedState
 from decent.system.children import Parent
-from decent.worker import CheckpointSpan, Driver, Packet, TreeAllReduce, Worker
+from decent.worker import CheckpointSpan, Driver, Packet, TreeAllReduce, Worker, jobs
 from decent.worker.lockstep import Lockstep
 from decent.worker.slots import copy_in_spans
 
@@ -39,8 +40,15 @@ LINGER_S = 10.0
 """how long a worker that has the merged model stays for others that still need it"""
 AWAITED_S = 20.0
 """after this time training is told whose parcels it waits for, and again each time it has passed"""
+JOBS_POLL_S = 0.005
+"""between two attempts to queue jobs for which the shared memory has no room"""
 PUBLISH_S = 0.1
 """between two updates of the counters that the training process reads"""
+USE_MODEL = (
+    *(commands.TakeCheckpoint, commands.TakeMean, commands.Meet),
+    *(commands.AskForCommonModel, commands.HoldCommonModel),
+)
+"""These commands need the model as the script has it now."""
 
 
 class OwnModel(Enum):
@@ -65,7 +73,7 @@ class Communicator:
         self.shared = shared
         self.channel = channel
         self.records = CommunicatorFiles(spec, shared)
-        self.network, self._lock, epoch = self._connected()
+        self.network, epoch = self._connected()
         self.worker = Worker(
             spec.me,
             spec.topology,
@@ -76,14 +84,19 @@ class Communicator:
             Driver(
                 epoch=epoch,
                 record=self.records.trace,
-                guard=self._lock,
                 ledger=self.records.ledger,
                 local_peers=self.network.near,
-                run_loop=LoopThreads(spec.threads),
             ),
         )
         self.network.worker = self.worker
         self.worker.means.weight = spec.weight
+        self._host = HostCopy(self.worker, spec.copy_share)
+        self.worker.jobs.finish = self._finish_jobs
+        self.worker.context.set_lr_factor = self._set_rate_factor
+        self._rate_factor = 1.0
+        self._packed: bytes | None = None  # the first waiting job
+        self._results = 0  # messages with results that have come
+        self._commands = deque[commands.Command]()  # that came while jobs were awaited
         if spec.rejoins:
             self.worker.rejoin(self.records.found, self.now())
         elif spec.adopts:
@@ -98,29 +111,49 @@ class Communicator:
         self._close_at_s = math.inf
         self._publish_at_s = -math.inf
         self._name_awaited_at_s = math.inf
-        self._drift = DriftTask(self.worker, shared)
-        self._demand = ParameterCopyRequests(self.worker, shared)
+        self._drift = DriftTask(self.worker, self._host.on_new_residual)
         self._keep_alive = KeepAlive(self.worker, self.now, self._received_packets, self._flush)
         self.worker.context.keep_alive = self._keep_alive
 
     # input and output, which `recording` writes down and `replay` replaces
 
-    def _connected(self) -> tuple[WorkerSockets, ChunkLock, int]:
-        """Return the network, the shared state's lock, and this process's incarnation number."""
+    def _connected(self) -> tuple[WorkerSockets, int]:
+        """Return the network, and this process's incarnation number."""
         endpoints = Endpoints(Path(self.spec.folder), self.spec.topology, self.spec.phase)
         epoch = self.records.epoch(endpoints.find(self.spec.me).epoch)
         network = WorkerSockets(self.spec, self.shared, endpoints, epoch, self.now)
         network.poller.register(self.channel.fileno(), 1)
         self._parent = Parent()
-        return network, ChunkLock(self.shared.fd), epoch
+        return network, epoch
 
     def now(self) -> float:
         """Return the seconds since the trace began."""
         return time.perf_counter() - self.spec.origin_s
 
     def _steps_done(self) -> tuple[int, float]:
-        """Return how many steps training has done, and when it has done the last."""
-        return self.shared.steps, self.shared.stepped_s
+        """Return how many steps training has done, and when it has done the last.
+
+        A step does not count before the results that were made at its end.
+        """
+        steps = self.shared.steps, self.shared.stepped_s
+        return steps if self._results >= self.shared.results_before_step else (0, 0.0)
+
+    def _post_jobs(self) -> None:
+        """Pass the waiting jobs to training, as far as the shared memory has room for them."""
+        waiting = self.worker.jobs.waiting
+        while waiting:
+            self._packed = self._packed or ring.pack(waiting[0])
+            if not self.shared.jobs.put(self._packed):
+                return
+            self._packed = None
+            waiting.popleft()
+
+    def _take_results(self, message: commands.JobsDone) -> dict[int, Any]:
+        results: dict[int, Any] = self.shared.results.take()
+        return results
+
+    def _wait_for_training(self, at_most_s: float) -> None:
+        self.channel.poll(at_most_s)
 
     def _messages(self) -> Iterator[bytes]:
         """Yield the messages of the training process that have arrived."""
@@ -152,13 +185,17 @@ class Communicator:
         """Do what is due, wait until something happens, and handle what has arrived."""
         self._do_due_work()
         now_s = self.now()
-        if self.shared.steps < self.shared.wake_step:
+        if self.worker.jobs.waiting:
+            at_most_s = min(at_most_s, JOBS_POLL_S)
+        if self.shared.steps < self.shared.wake_step and not self._commands:
             wake_s = min(self.worker.wake_s(), self.network.wake_s, self._close_at_s)
             wait_s = min(wake_s - now_s, at_most_s)
             self.network.poller.poll(math.ceil(1000 * max(0.0, wait_s)))
         self.worker.context.now_s = self.now()
+        self._obey_postponed()
         for message in self._messages():
             self._obey(commands.decode(message))
+            self._obey_postponed()
         self._note_new_steps()
         while self._keep_alive.late:
             self.worker.receive(self._keep_alive.late.popleft(), self.now())
@@ -184,8 +221,11 @@ class Communicator:
     def _do_due_work(self) -> None:
         self._note_new_steps()
         now_s = self.now()
+        self.worker.context.pause_s = 0.0 if self.spec.record else 1e-6 * self.shared.pause_us
         self.worker.poll(now_s)
         self._drift.poll()
+        if not self.worker.reductions.started:
+            self._host.queue_changes()
         self._flush()
         self.shared.wait_us = 1e6 * self.worker.wait.limit_s
         self.shared.mixed_workers = self.worker.mixing.workers
@@ -195,12 +235,14 @@ class Communicator:
             self.shared.last_tick = self.worker.run_progress.last_tick()
         self.shared.mixed_step = self.worker.wait.mixed_step
         self._report_to_training(now_s)
-        self.shared.wake_step = min(self.worker.wake_step(), self._drift.at)
+        read_step = self._host.ask_for_planned()
+        self._post_jobs()
+        self.shared.wake_step = min(self.worker.wake_step(), self._drift.at, read_step)
         self.shared.cut_step = self.worker.checkpoint_step
-        self._demand.schedule_next_copy()
 
     def _flush(self) -> None:
         self.shared.pulse += 1
+        self._post_jobs()
         self._send_packets()
 
     def _note_new_steps(self) -> None:
@@ -215,10 +257,44 @@ class Communicator:
             return False
         return self.are_averages_complete or bool(self._merges) or self.now() > self._close_at_s
 
+    # jobs
+
+    def _set_rate_factor(self, factor: float) -> None:
+        if factor != self._rate_factor:
+            self._rate_factor = factor
+            self.worker.jobs.add(jobs.SetRateFactor(factor))
+
+    def _on_results(self, message: commands.JobsDone) -> None:
+        first = self.worker.jobs.done + 1
+        self._results += 1
+        self._host.taken = message.taken
+        self.worker.jobs.on_results(self._take_results(message), message.done, message.step)
+        self._host.on_jobs_done(first, message.took_s)
+
+    def _finish_jobs(self) -> None:
+        """Wait until training has run all jobs. Other commands and packets are handled later."""
+        while not self.worker.jobs.is_idle:
+            self._post_jobs()
+            self._wait_for_training(JOBS_POLL_S)
+            for command in map(commands.decode, self._messages()):
+                if isinstance(command, commands.CloseCommunicator):
+                    raise EOFError  # an error has ended the script's wait
+                if isinstance(command, commands.JobsDone | commands.ScriptWrote):
+                    self._obey(command)
+                else:
+                    self._commands.append(command)
+            self._keep_alive()
+
     # the training process
+
+    def _obey_postponed(self) -> None:
+        while self._commands:
+            self._obey(self._commands.popleft())
 
     def _obey(self, command: commands.Command) -> None:
         worker = self.worker
+        if isinstance(command, USE_MODEL):
+            self._host.expire()
         match command:
             case commands.BeginTraining() | commands.Wake():
                 pass
@@ -234,6 +310,19 @@ class Communicator:
                 worker.depart(within_s, self.now())
             case commands.CloseCommunicator():
                 self._close_at_s = self.now() + LINGER_S
+
+            case commands.JobsDone():
+                self._on_results(command)
+            case commands.ScriptWrote(chunks):
+                for first, end in chunks:
+                    self._host.written[first:end] = True
+            case commands.SetCosts(costs):
+                worker.context.limits = replace(worker.context.limits, costs=costs)
+            case commands.SlowReferences(numbers):
+                worker.jobs.slow = numbers
+            case commands.UndoWrites():
+                worker.method.undo_writes()
+                self._answer_after_jobs(answers.Restored())
 
             case commands.SetPlannedSteps(steps):
                 worker.plan(steps)
@@ -266,14 +355,16 @@ class Communicator:
                 worker.method.mean_model.flush(within_s)
             case commands.DropUnsent():
                 worker.method.mean_model.drop_unsent_changes()
-            case commands.AskForCommonModel():
-                worker.context.deferred.run("common", self._send_common_model, self.now())
+            case commands.AskForCommonModel(slot):
+                action = partial(self._send_common_model, slot)
+                worker.context.deferred.run("common", action, self.now())
 
             case commands.LendBase():
                 worker.reductions.spare = self.shared.base
             case commands.HoldCommonModel():
                 worker.context.deferred.run("hold", self._hold_common_model, self.now())
             case commands.ReclaimBase(keeps_result):
+                worker.reductions.spare = None
                 worker.reductions.vacate(self.shared.base, keeps_result)
                 self._send_to_training(answers.BaseReturned())
             case commands.ExpectRestored():
@@ -316,8 +407,10 @@ class Communicator:
         }
         self._send_to_training(answers.PeerList(progress.report(), peers))
 
-    def _send_common_model(self) -> None:
-        for start, values in self.worker.method.mean_model.spans():
+    def _send_common_model(self, slot: str) -> None:
+        slots = self.worker.slots
+        chunks = ((slots.slice_of(k).start, slots.read(k, slot)) for k in range(slots.chunks))
+        for start, values in chunks if slot else self.worker.method.mean_model.spans():
             self._send_to_training(answers.CommonSpan(start, values.tobytes()))
 
     def _hold_common_model(self) -> None:
@@ -326,7 +419,12 @@ class Communicator:
 
     def _load_restored(self) -> None:
         self.worker.method.load_restored(self.shared.base)
-        self._send_to_training(answers.Restored())
+        self._answer_after_jobs(answers.Restored())
+
+    def _answer_after_jobs(self, answer: answers.CommunicatorAnswer) -> None:
+        """Answer training when its model has all that the worker has done to it so far."""
+        self._host.queue_changes(at_once=True)
+        self.worker.jobs.after(partial(self._send_to_training, answer))
 
     def _checkpoint(self) -> None:
         """Take a checkpoint. Training waits between two steps, but only for the copy in memory."""
@@ -334,6 +432,7 @@ class Communicator:
         if self.worker.reductions.started:  # since training has asked
             self._send_to_training(answers.Checkpoint(None))
             return
+        self.worker.context.read_model_now()
         self.worker.exchanges.mixing.check(self.shared.state[0])
         if self.worker.context.fatal is not None:  # a restart needs the last finite checkpoint
             raise self.worker.context.fatal
@@ -353,7 +452,7 @@ class Communicator:
             self.worker.on_ready()
             step = self.worker.run_progress.step_to_join_at()
             has_model = not self.worker.has_skipped_download
-            self._send_to_training(
+            self._answer_after_jobs(
                 answers.CommunicatorReady(self.worker.context.clock.steps, step, has_model)
             )
         if self._own_model is OwnModel.AWAITED and self.worker.reductions[0].started:
@@ -362,7 +461,7 @@ class Communicator:
         self.shared.met_step = self.worker.method.mean_model.step
         if self._leaving and self.worker.departure.done:
             self._leaving = False
-            self._send_to_training(answers.Left(self.worker.departure.reached))
+            self._answer_after_jobs(answers.Left(self.worker.departure.reached))
         if self._own_model is not OwnModel.BEING_COPIED:
             for round, reduction in list(self._merges.items()):
                 if reduction.result is not None and not reduction.has_zero_total_weight:
@@ -406,8 +505,7 @@ class Communicator:
         """
         vector = None
         if round == 0:
-            with self._lock:
-                copy_in_spans(result, self._keep_alive, out=self.shared.state[0])
+            copy_in_spans(result, self._keep_alive, out=self.shared.state[0])
         else:
             vector = result.tobytes()
         self._send_to_training(

@@ -48,9 +48,7 @@ class CommunicatorFiles:
         self.ledger: Ledger | None = None
         if measured is not None:
             anew = self.found is None and not (spec.rejoins or spec.adopts)
-            self.ledger = Ledger(
-                self.books, spec.settings.seed, measured, shared.step_sums, resumed=not anew
-            )
+            self.ledger = Ledger(self.books, spec.settings.seed, measured, resumed=not anew)
         self._writer = BackgroundWriter()
 
     def epoch(self, former: int) -> int:

@@ -9,14 +9,12 @@ line for each event, a list that begins with the kind of the event:
     s, seconds        the clock was read
     steps, n, s       training has done n steps, the last at s
     word, bytes       a message of the training process
-    turn, n           the shared state was locked, after training had locked it n times
-    busy              the shared state could not be locked
     in, peer, mark    a packet has arrived (see `frames.fingerprint`)
     found, peer, what, why, seconds           news about a peer (see `connections.ConnectionEvent`)
     out, peer, mark, what, exchange, chunk    a packet was sent
     stop, why         the end
 
-The content of packets is not recorded: the replay of their senders produces it again.
+The content of packets and the results of jobs are not recorded: the replay produces them again.
 """
 
 from collections.abc import Iterator
@@ -29,21 +27,16 @@ import msgspec
 from decent.compat.tape import check_version, header
 from decent.errors import ConfigError, DamagedFile
 from decent.files import digests
-from decent.files.journal import Journal
 from decent.files.run_folder import RunFolder
 from decent.runtime.communicator.communicator import Communicator
 from decent.runtime.communicator.connections import ConnectionEvent
 from decent.runtime.communicator.network import WorkerSockets
 from decent.runtime.shared.communicator_process import CommunicatorSpec
-from decent.runtime.shared.locks import ChunkLock
-from decent.runtime.shared.shared_state import SharedState
 from decent.worker import Packet
-from decent.worker.costs import WorkCosts
-from decent.worker.deferred import ParametersLocked
 from decent.worker.wire import frames
 
 Line = list[Any]
-RECORDED_LIMITS = {"stall_s": float, "waits_before_training": bool, "costs": WorkCosts}
+RECORDED_LIMITS = {"stall_s": float}
 """the fields of `worker.Limits` that a replay does not take from the configuration, with types"""
 DESCRIPTIONS = {
     "limits": "says its limits",
@@ -51,8 +44,6 @@ DESCRIPTIONS = {
     "s": "reads the clock",
     "steps": "asks how many steps are done",
     "word": "receives a message of the training process",
-    "turn": "locks the parameters",
-    "busy": "waits for the parameters",
     "in": "receives a packet",
     "found": "finds out something about a peer",
     "out": "sends a packet",
@@ -108,13 +99,13 @@ def _read_line(lines: BinaryIO) -> Line:
 class RecordedCommunicator(Communicator):
     """A communicator that records each input and each packet that it sends, for a replay."""
 
-    def _connected(self) -> tuple[WorkerSockets, ChunkLock, int]:
-        network, _, epoch = super()._connected()
+    def _connected(self) -> tuple[WorkerSockets, int]:
+        network, epoch = super()._connected()
         self.records.tape(header())
         limits = self.spec.settings.limits
         self.records.tape(["limits", {name: getattr(limits, name) for name in RECORDED_LIMITS}])
         self.records.tape(["epoch", epoch, self.shared.steps])
-        return network, RecordedLock(self.shared, self.records.tape), epoch
+        return network, epoch
 
     def now(self) -> float:
         now_s = super().now()
@@ -185,22 +176,3 @@ class RecordingReader:
         self.count += 1
         with DamagedFile.about(f"{self.path}, line {self.count}"):
             self.next = _read_line(self._lines)
-
-
-class RecordedLock(ChunkLock):
-    """A lock on the shared memory that records each attempt to acquire it, for a replay."""
-
-    def __init__(self, shared: SharedState, tape: Journal) -> None:
-        super().__init__(shared.fd)
-        self._shared = shared
-        self._tape = tape
-
-    def __enter__(self) -> None:
-        held_already = self._depth > 0
-        try:
-            super().__enter__()
-        except ParametersLocked:
-            self._tape(["busy"])
-            raise
-        if not held_already:
-            self._tape(["turn", self._shared.turns])

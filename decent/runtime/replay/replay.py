@@ -22,7 +22,6 @@ from typing import Any, cast
 import torch
 
 from decent.config import Config
-from decent.dynamics import system_on
 from decent.errors import ConfigError, DecentError, RuntimeFault
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_stored
@@ -48,15 +47,13 @@ from decent.runtime.replay.retraining import (
     first_difference,
     relative_model_distance,
 )
-from decent.runtime.shared import answers
-from decent.runtime.shared.locks import ChunkLock
+from decent.runtime.shared import answers, commands
 from decent.runtime.shared.shared_state import NEVER
 from decent.runtime.training_process.method import choose_method
 from decent.runtime.training_process.session import communicator_spec
 from decent.runtime.world import World
 from decent.transport.shared import SharedPayloads
 from decent.worker import Packet
-from decent.worker.deferred import ParametersLocked
 from decent.worker.wire import frames
 
 EARLIER = "choose an earlier moment with --until"
@@ -79,9 +76,9 @@ class StopCondition:
 def replay(run: Path, config: Config, until: StopCondition | None = None) -> list[ReplayedWorker]:
     """Repeat the recorded `run`, and return all its workers.
 
-    Stops at the end, or at the moment `until`. There that worker's model is the one that its peers
-    saw. Raises RuntimeFault at the first difference, and InputError if the run was not recorded or
-    cannot be repeated. The caller has to call `recording.check_versions` first.
+    Stops at the end, or at the moment `until`. Raises RuntimeFault at the first difference, and
+    InputError if the run was not recorded or cannot be repeated. The caller has to call
+    `recording.check_versions` first.
     """
     if config.script.is_set:
         raise ConfigError(
@@ -186,12 +183,12 @@ class ReplayedWorker(Communicator):
         world = World(me, topology.n, config=config, folder=run)
         lr_power = joint_lr_scaling_power(method.schedule, [training.trainer.optimizer])
         spec = communicator_spec(
-            world, topology, method, training.layout, config.steps, weight, lr_power
+            world, topology, method, training.model.layout, config.steps, weight, lr_power
         )
         self.tape = RecordingReader(RunFolder(run).worker(me).tape)
         spec = replace(self.tape.as_recorded(spec), trace=False, record=False)
         shared = spec.shared_state()
-        training.begin(shared, bool(system_on(dynamics, topology).residual.any()))
+        training.model.read_into(shared.state[0])
         shared.state[1:] = dynamics.initial(shared.state[0])[1:]
         shared.begin(NEVER)  # so that it never waits for a step
         self.training = training
@@ -263,31 +260,30 @@ class ReplayedWorker(Communicator):
         return RuntimeFault(f"the first difference is at {where}: {what}")
 
     def _stop_replay(self) -> None:
-        """Stop the replay at all workers, and load the shared parameter vector into the model."""
-        self.training.model_sync.copy_to_model()
+        """Stop the replay at all workers."""
         self._mailbox.end()
         raise ReplayEnded
 
     # input, which comes from the recording
 
-    def _connected(self) -> tuple[WorkerSockets, ChunkLock, int]:
+    def _connected(self) -> tuple[WorkerSockets, int]:
         _, epoch, steps = self.next_entry("epoch")
         if steps:
             raise ConfigError(
                 f"{self._run} was resumed at step {steps}, so it cannot be replayed",
                 remedy="replay a run that was not interrupted",
             )
-        return NoNetwork(), ReplayedLock(self), epoch
+        return NoNetwork(), epoch
 
     def now(self) -> float:
         self.now_s = float(self.next_entry("s")[1])
         if self.now_s >= self._until.at_s:
-            self.train(self.worker.context.clock.steps * self.training.locks_per_step)
             self._stop_replay()
         return self.now_s
 
     def _steps_done(self) -> tuple[int, float]:
         _, steps, at_s = self.next_entry("steps")
+        self._train_until(steps)
         return steps, at_s
 
     def _messages(self) -> Iterator[bytes]:
@@ -312,11 +308,22 @@ class ReplayedWorker(Communicator):
             findings.append(ConnectionEvent(*self.next_entry("found")[1:]))
         return findings
 
-    def train(self, locks: int) -> None:
-        """Replay training until it has locked the shared state `locks` times in total."""
-        for steps in self.training.replay_until_lock(locks):
-            if steps >= self._until.steps:
+    def _train_until(self, step: int) -> None:
+        while self.training.trainer.steps < step:
+            if self.training.trainer.steps >= self._until.steps:
                 self._stop_replay()
+            self.training.step()
+
+    def _post_jobs(self) -> None:
+        self.training.jobs += self.worker.jobs.waiting
+        self.worker.jobs.waiting.clear()
+
+    def _take_results(self, message: commands.JobsDone) -> dict[int, Any]:
+        self._train_until(message.step)
+        return self.training.next_results(message)
+
+    def _wait_for_training(self, at_most_s: float) -> None:
+        """Go on at once, because the recording has what comes next."""
 
     # output, which is compared with the recording
 
@@ -341,12 +348,14 @@ class ReplayedWorker(Communicator):
         """Compare this worker's final model, and the merged one, with the recorded run's files."""
         match answer:
             case answers.OwnModelFixed():
+                if self._until.steps <= self.training.trainer.steps:
+                    self._stop_replay()
                 self._compare_model(RunFolder(self._run).worker(self.spec.me).model)
             case answers.MeanTaken(round=0) if answer.among == read_merged_workers(self._run):
                 self._compare_model(RunFolder(self._run).merged)
 
     def _compare_model(self, path: Path) -> None:
-        self.training.model_sync.copy_to_model()
+        self.training.model.load(self.shared.state[0])
         here = self.training.copy_parameters()
         there = load_state(path)
         name = first_difference(here, there)
@@ -371,21 +380,6 @@ class ReplayedWorker(Communicator):
             "replayed only up to that step",
             remedy=EARLIER,
         )
-
-
-class ReplayedLock(ChunkLock):
-    """A lock whose attempts succeed or fail exactly as they did in the recorded run."""
-
-    def __init__(self, worker: ReplayedWorker) -> None:
-        super().__init__(worker.shared.fd)
-        self._worker = worker
-
-    def _try_acquire(self) -> bool:
-        kind, *locks = self._worker.next_entry("turn", "busy")
-        if kind == "busy":
-            raise ParametersLocked
-        self._worker.train(*locks)
-        return True
 
 
 class NoNetwork(WorkerSockets):

@@ -1,8 +1,7 @@
-"""Trains a worker again in a replay. Training and communicator access the parameters in the
-recorded order."""
+"""Trains a worker again in a replay, and runs its jobs after the recorded steps."""
 
 import math
-from collections.abc import Iterator
+from collections import deque
 from typing import Any
 
 import torch
@@ -11,10 +10,10 @@ from decent.config import Config
 from decent.learning import Trainer
 from decent.learning.scaled_rates import ScaledRates
 from decent.model.inventory import inspect_model
-from decent.model.kept_weights import KeptWeights
-from decent.model.vector import Layout, add_residual
-from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training_process.model_sync import ModelSync
+from decent.runtime.shared.commands import JobsDone
+from decent.runtime.training_process.jobs.model import StoredModel
+from decent.store.store import Results
+from decent.worker.jobs import Numbered
 
 Values = dict[str, torch.Tensor]
 """parameters by name"""
@@ -28,50 +27,39 @@ class ReplayedTraining:
 
     def __init__(self, config: Config, me: int, n: int, disturbed: bool = False) -> None:
         self.trainer = Trainer.of(config, me, n)
-        self.layout = Layout.of(self.trainer.model)
-        self._steps = config.steps
-        self._rates = ScaledRates(
-            [self.trainer.optimizer], lambda: self.trainer.steps / config.steps
-        )
+        optimizer = self.trainer.optimizer
+        self.model = StoredModel(inspect_model(self.trainer.model), [optimizer])
+        self.jobs = deque[Numbered]()
+        """those that the store has yet to get"""
+        self._results = deque[Results]()  # of the latest run, that the communicator lacks
+        self._taken = 0  # the last job of that run
+        self._rates = ScaledRates([optimizer], lambda: self.trainer.steps / config.steps)
         self._disturbance = torch.Generator().manual_seed(me) if disturbed else None
+        optimizer.register_step_pre_hook(self._add_residual)
 
-    def begin(self, shared: SharedState, residual: bool) -> None:
-        """Connect the model's parameters to the communicator's shared memory.
+    def step(self) -> None:
+        self._rates.set_factor(self.model.store.rate_factor)
+        self.model.before_optimizer()
+        self.trainer.step()
+        self.model.after_optimizer()
+        if self._disturbance is not None:
+            self._perturb_last_bits(self._disturbance)
 
-        With `residual`, each step takes the lock once more, to add a correction to the gradients.
-        """
-        self._shared = shared
-        self._locked = 0  # how often training has locked the state
-        self.locks_per_step = 2 if residual else 1
-        self.model_sync = ModelSync(inspect_model(self.trainer.model), shared, every_step=True)
-        self.model_sync.kept_weights = KeptWeights([self.trainer.optimizer])
-        self._read: tuple[Any, list[float]] | None = None  # state and residual, for the next step
-        if residual:
-            self.trainer.optimizer.register_step_pre_hook(self._add_residual_to_gradients)
+    def next_results(self, message: JobsDone) -> dict[int, Any]:
+        """Return the results that came with a `message`. The first of a run has its jobs run."""
+        if message.taken > self._taken:
+            self._taken = message.taken
+            taken = []
+            while self.jobs and self.jobs[0][0] <= message.taken:
+                taken.append(self.jobs.popleft())
+            with self.model.changing():
+                self.model.store.change(taken, self._results.append)
+                self.model.store.look(message.step, False, self._results.append)
+        return self._results.popleft().take() if self._results else {}
 
-    def replay_until_lock(self, count: int) -> Iterator[int]:
-        """Replay training up to lock acquisition `count`, yielding the step count at each sync."""
-        while self._locked < count:
-            self._locked += 1
-            trains = self.trainer.steps < self._steps
-            if trains and self.locks_per_step > 1 and self._read is None:
-                self._read = self._shared.state.copy(), self._shared.residual.tolist()
-                continue
-            if trains:
-                self.model_sync.kept_weights.before_step()
-                self.trainer.step()
-                self.model_sync.kept_weights.after_step()
-                if self._disturbance is not None:
-                    self._perturb_last_bits(self._disturbance)
-            self.model_sync.sync()
-            self._rates.set_factor(self.model_sync.lr_factor)
-            self._read = None
-            yield self.trainer.steps
-
-    def _add_residual_to_gradients(self, *_: object) -> None:
-        assert self._read is not None
-        state, residual = self._read
-        add_residual(self.model_sync.parameters.values(), self.layout.flat_views(state), residual)
+    def _add_residual(self, *_: object) -> None:
+        if self.model.store.residual is not None:
+            self.model.add_residual({*map(id, self.model.learnable.ordered)}, 1.0)
 
     def _perturb_last_bits(self, generator: torch.Generator) -> None:
         """Move each parameter to a random adjacent float, to simulate different rounding."""
@@ -82,7 +70,7 @@ class ReplayedTraining:
 
     def copy_parameters(self) -> Values:
         """Return a copy of the learnable parameters."""
-        return {name: each.detach().clone() for name, each in self.model_sync.parameters.items()}
+        return {name: each.detach().clone() for name, each in self.model.learnable.named.items()}
 
 
 def first_difference(here: Values, there: Values) -> str:

@@ -99,7 +99,7 @@ class BaseReturned(CommunicatorAnswer):
 
 
 class Restored(CommunicatorAnswer):
-    """The shared parameters have the values of `base`."""
+    """The store's parameters have been replaced."""
 
 
 decode = msgspec.msgpack.Decoder[CommunicatorAnswer](

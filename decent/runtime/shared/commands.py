@@ -1,10 +1,8 @@
-"""What a training process tells its communicator. `answers` has the other direction.
-
-Recordings store these messages, so their tags and the names of their fields have to stay.
-"""
+"""What a training process tells its communicator. `answers` has the other direction."""
 
 import msgspec
 
+from decent.worker.costs import WorkCosts
 from decent.worker.wire.messages import Training
 
 
@@ -53,6 +51,42 @@ class Leave(_Command, tag="leave"):
 
 class CloseCommunicator(_Command, tag="close"):
     """End the communicator. Answered by `FinalStats`."""
+
+
+# the store (see `worker.jobs`)
+
+
+class JobsDone(_Command, tag="results"):
+    """The shared queue has further results, of the parameters after `step`.
+
+    The store had got the jobs up to `taken`, and those up to `done` have no further results.
+    """
+
+    done: int
+    taken: int
+    step: int
+    took_s: float = 0.0
+    """of all jobs since the last message with a higher `done`"""
+
+
+class ScriptWrote(_Command, tag="written"):
+    """The script has written to these ranges of chunks, apart from optimizer steps."""
+
+    chunks: list[tuple[int, int]]
+
+
+class SetCosts(_Command, tag="costs"):
+    costs: WorkCosts
+
+
+class SlowReferences(_Command, tag="slow"):
+    """See `Jobs.slow`."""
+
+    numbers: list[int]
+
+
+class UndoWrites(_Command, tag="undo"):
+    """Replace the store's parameters, which the script has overwritten. Answered by `Restored`."""
 
 
 # news for the peers
@@ -129,8 +163,11 @@ class DropUnsent(_Command, tag="drop"):
 class AskForCommonModel(_Command, tag="common"):
     """Answered by one `CommonSpan` after the other."""
 
+    slot: str = ""
+    """the vector of the dynamics that is to be sent in place of the workers' mean"""
 
-# the shared memory `base` (see `BaseUse`)
+
+# the shared memory `base` (see `session.common_model`)
 
 
 class LendBase(_Command, tag="lend"):
@@ -165,6 +202,11 @@ Command = (
     | Finish
     | Leave
     | CloseCommunicator
+    | JobsDone
+    | ScriptWrote
+    | SetCosts
+    | SlowReferences
+    | UndoWrites
     | ReportProgress
     | AskForPeers
     | ExchangeParcels

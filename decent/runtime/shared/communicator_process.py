@@ -9,6 +9,7 @@ import math
 import os
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -45,6 +46,13 @@ WAITING: dict[type[CommunicatorAnswer], str] = {
     answers.ReceivedParcels: "exchange",
 }
 """what the other workers are expected to do, by the answer that is awaited"""
+AFTER_JOBS = (
+    *(answers.CommunicatorReady, answers.Checkpoint, answers.Left, answers.OwnModelFixed),
+    *(answers.CommonSpan, answers.CommonModelHeld, answers.Restored),
+)
+"""These answers may need jobs. They are awaited only between two steps, where jobs can run."""
+JOB_POLL_S = 0.001, 0.02
+"""the shortest and the longest time between two looks for such jobs"""
 STILL_S = 10.0
 """added to `dead_s`: how long a communicator may make no progress while training does"""
 END_S = 60.0
@@ -87,7 +95,7 @@ class CommunicatorSpec:
     adopts: bool | None = False  # begins with a neighbour's parameters; None: see `BeginTraining`
     here: tuple[int, ...] = ()  # workers of this machine; empty: all are
     returns: bool = False  # is restarted if it dies, so its peers are not told
-    threads: int = 1  # that it may use for the compiled loops of the codes
+    copy_share: float = 0.02  # of training's time, for copies of whole chunks (see `host_copy`)
     links: Network | None = None  # that delay the messages of a simulated script
 
     @property
@@ -106,16 +114,8 @@ class CommunicatorSpec:
         """Allocate the memory that training and communicator share, or map it from `fd`."""
         slots = len(system_on(self.dynamics, self.topology).slots)
         neighbours = [each for each in range(self.places) if each != self.me]
-        measured_chunks = len(self.audited_chunks or ())
-        return SharedState(
-            slots,
-            self.values,
-            self.dtype,
-            fd,
-            measured_chunks,
-            neighbours,
-            self.settings.limits.chunk,
-        )
+        chunk = self.settings.limits.chunk
+        return SharedState(slots, self.values, self.dtype, fd, neighbours, chunk)
 
 
 class CommunicatorProcess:
@@ -132,6 +132,9 @@ class CommunicatorProcess:
         meanwhile: Callable[[], None],
         lock: FamilyLock | None = None,
     ) -> None:
+        self.run_jobs: Callable[[], bool] = lambda: False
+        """runs the jobs that have come, and returns whether there were any"""
+        self._sending = threading.Lock()
         self._me = spec.me
         self._state = state
         self._meanwhile = meanwhile
@@ -145,10 +148,17 @@ class CommunicatorProcess:
 
     def send(self, command: Command) -> None:
         """Send a command. Raises the communicator's error if it has ended."""
-        try:
-            self._channel.send_bytes(encode(command))
-        except OSError:
+        if not self.send_unless_ended(command):
             self.wait_for(answers.Failure)
+
+    def send_unless_ended(self, command: Command) -> bool:
+        """Send a command from any thread. Return False if the communicator has ended."""
+        try:
+            with self._sending:
+                self._channel.send_bytes(encode(command))
+        except OSError:
+            return False
+        return True
 
     def wake(self) -> None:
         """Wake the communicator after a step that it waits for. A full channel wakes it anyway."""
@@ -189,7 +199,11 @@ class CommunicatorProcess:
         start_s = time.perf_counter()
         reminder = Reminder(self._me)
         while True:
-            answer = self.receive_message(kind, min(POLL_S, patience_s))
+            if kind in AFTER_JOBS:
+                answer, has_run = self._receive_while_running_jobs(kind)
+                start_s = time.perf_counter() if has_run and kind is answers.Checkpoint else start_s
+            else:
+                answer = self.receive_message(kind, min(POLL_S, patience_s))
             if answer is not None:
                 return answer
             if time.perf_counter() > start_s + patience_s:
@@ -200,6 +214,24 @@ class CommunicatorProcess:
             reminder.remind(self._describe_wait(kind))
             self._check_pulse()
             self._meanwhile()
+
+    def _receive_while_running_jobs[A: CommunicatorAnswer](
+        self, kind: type[A]
+    ) -> tuple[A | None, bool]:
+        """Wait for an answer for `POLL_S`. Return it or None, and whether any job has run."""
+        shortest_s, longest_s = JOB_POLL_S
+        until_s = time.perf_counter() + POLL_S
+        has_run = False
+        wait_s = 0.0
+        while (answer := self.receive_message(kind, wait_s)) is None:
+            if self.run_jobs():
+                has_run = True
+                wait_s = 0.0
+            else:
+                wait_s = min(longest_s, max(shortest_s, 1.2 * wait_s))
+            if time.perf_counter() > until_s:
+                break
+        return answer, has_run
 
     def _describe_wait(self, kind: type[CommunicatorAnswer]) -> str:
         if kind not in WAITING:
@@ -237,8 +269,8 @@ class CommunicatorProcess:
         self._meanwhile = lambda: None
         stats: dict[str, Any] = {}
         try:
-            self._channel.send_bytes(encode(commands.CloseCommunicator()))
-            stats = self.wait_for(answers.FinalStats).stats
+            if self.send_unless_ended(commands.CloseCommunicator()):
+                stats = self.wait_for(answers.FinalStats).stats
         except OSError, DecentError:
             pass
         self._channel.close()

@@ -2,34 +2,32 @@
 
 It is one area of memory, which disappears with the last process that has it open:
 
-    page 0       integers and counters, each written by one of the two processes, without a lock
+    page 0       integers and counters, each written by one of the two processes
     then         the time of the last exchange with each neighbour, and the time until its end
-    then         the projections of local steps that the ledger needs (see `worker.ledger`)
-    then         how far each chunk of row 0 and the model are synchronised
-    from `start` the state [slots, values]; row 0 is the parameter vector that peers see
-    then         `base` [values]: row 0 before the communicator changed it (see `earlier_values`)
+    from `start` the state [slots, values] of the communicator (see `worker.slots`)
+    then         `base` [values]: a mean over all workers, or weights that a script has restored
+    then         the queues of `jobs` and of their `results`
 
-Access to the state and to `base` is synchronised by the locks of `locks`.
+The system provides only the pages that are used. Training reads and writes the state and `base`
+only while the communicator waits for that, so there is no lock.
 """
 
 import math
-import mmap
 from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
 
-from decent.runtime.shared.earlier_values import EarlierValues
+from decent.runtime.shared.ring import Ring
 from decent.system import memory as shared_memory
 from decent.worker.context import Stats
-from decent.worker.ledger.probes import PROBES
 from decent.worker.progress import ProgressTracker
 
 PAGE = 4096
 NEVER = 2**62
 """the number of a step that is never reached"""
-PRIVATE = -1
-"""in place of a file descriptor: new memory that no other process will open"""
+LEAST_QUEUE_BYTES = 64 << 20
+"""A queue holds several of the largest pieces, in 64 bits for each value."""
 COUNTERS = [name for name, value in vars(Stats()).items() if isinstance(value, int | float)]
 """statistics that the communicator publishes while it runs, next to the sum of `skipped`"""
 
@@ -54,8 +52,6 @@ class SharedState:
 
     `fd` is the file descriptor of existing shared memory; without it, new memory is created.
     `neighbours` are all that the worker may get. A `chunk` has so many values, by default all.
-    `step_sums` [measured_chunks, PROBES] are the projections of all local steps so far. Training
-    writes them while it holds the lock.
     """
 
     steps = SharedInteger(0)
@@ -66,14 +62,10 @@ class SharedState:
     """the step after which training takes the next checkpoint; written by the communicator"""
     pulse = SharedInteger(3)
     """a count that increases while the communicator is alive; written by the communicator"""
-    turns = SharedInteger(4)
-    """how often training has held the lock, counted in recorded runs only; written by training"""
-    planned_step = SharedInteger(5)
-    """the step after which the communicator will need the whole model; written by it"""
+    results_before_step = SharedInteger(4)
+    """how many messages with results precede the latest step; written by training"""
     finishing = SharedInteger(7)
     """1 if a user has asked to end the run now, at any worker; written by the communicator"""
-    copy_delay = SharedInteger(8)
-    """local steps that the values of a model on a GPU take to reach row 0; written by training"""
     met_step = SharedInteger(9)
     """see `MeanModel.step`; written by the communicator"""
     mixed_workers = SharedInteger(10)
@@ -85,7 +77,7 @@ class SharedState:
     mixed_step = SharedInteger(13)
     """the latest step whose exchanges were complete in that time; written by the communicator"""
     pause_us = SharedInteger(14)
-    """see `ModelCopyLag.pause_s`; written by training"""
+    """see `Context.pause_s`; written by training"""
     lead_tick = SharedInteger(15)
     """see `ProgressTracker.lead_tick`; written by the communicator"""
     last_tick = SharedInteger(16)
@@ -99,59 +91,30 @@ class SharedState:
         values: int,
         dtype: str,
         fd: int | None = None,
-        measured_chunks: int = 0,
         neighbours: Sequence[int] = (),
         chunk: int | None = None,
     ) -> None:
         self._neighbours = [str(peer) for peer in neighbours]
-        self.chunk = min(chunk or values, values)
-        chunks = -(-values // self.chunk)
-        sums_start = PAGE + _whole_pages(16 * len(neighbours))
-        chunks_start = sums_start + _whole_pages(8 * measured_chunks * PROBES)
-        self.start = chunks_start + _whole_pages(8 * 6 * chunks)
-        base_start = self.start + slots * values * np.dtype(dtype).itemsize
-        size = base_start + values * np.dtype(dtype).itemsize
+        self.start = PAGE + _whole_pages(16 * len(neighbours))
+        vector_bytes = values * np.dtype(dtype).itemsize
+        base_start = self.start + slots * vector_bytes
+        jobs_start = _whole_pages(base_start + vector_bytes)
+        least = LEAST_QUEUE_BYTES + 32 * min(chunk or values, values)
+        results_start = jobs_start + least + 2 * vector_bytes  # a change of all, and a residual
+        size = results_start + least + values // 2
         self.fd = shared_memory.create_shared_memory(size) if fd is None else fd
-        if fd == PRIVATE:
-            memory = mmap.mmap(-1, size)
-        else:
-            memory = shared_memory.map_descriptor(self.fd, size)
+        memory = shared_memory.map_descriptor(self.fd, size)
         self.integers = np.frombuffer(memory, np.int64, 18)
         self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=144)
-        self._lr_factor = np.frombuffer(memory, np.float64, 1, offset=1016)
         self._lead = np.frombuffer(memory, np.float64, 2, offset=1000)
         self.statistics_arrivals = np.frombuffer(memory, np.int64, 1, offset=992)
         """how many memos with the statistics of sites have come; written by the communicator"""
-        self.residual = np.frombuffer(memory, np.float64, slots, offset=1024)
         self.state: np.ndarray[Any, Any] = np.frombuffer(
             memory, dtype, slots * values, offset=self.start
         ).reshape(slots, values)
         self.base: np.ndarray[Any, Any] = np.frombuffer(memory, dtype, values, offset=base_start)
-        by_chunk = np.ndarray((6, chunks), np.int64, memory, chunks_start)
-        self.copied = by_chunk[0]
-        """by chunk, the number of local steps whose effect row 0 has; written by training. NEVER if
-        row 0 is always up to date"""
-        self.wanted = by_chunk[1]
-        """by chunk, the number of steps whose effect row 0 should have; written by the
-        communicator"""
-        self.changed = by_chunk[2]
-        """by chunk, DRIFTED or MIXED if the communicator has changed row 0 and the model lacks
-        that; then `earlier` has what row 0 had before"""
-        self.written = by_chunk[3]
-        """by chunk, 1 if row 0 has values that the script has written apart from optimizer steps;
-        set by training, and cleared by the communicator"""
-        self.under_way = by_chunk[5]
-        """by chunk, the number of steps in the latest values that a GPU has begun to copy to row 0;
-        written by training"""
-        self.earlier = EarlierValues(
-            self.state[0], self.base, self.chunk, self.changed, by_chunk[4], self.integers[6:7]
-        )
-        if fd in (None, PRIVATE):
-            self.copied[:] = NEVER
-            self.set_lr_factor(1.0)
-        self.step_sums: np.ndarray[Any, Any] = np.frombuffer(
-            memory, np.float64, measured_chunks * PROBES, offset=sums_start
-        ).reshape(measured_chunks, PROBES)
+        self.jobs = Ring(memoryview(memory)[jobs_start:results_start], self.integers[5:6])
+        self.results = Ring(memoryview(memory)[results_start:], self.integers[6:7])
         by_neighbour = np.frombuffer(memory, np.float64, 2 * len(neighbours), offset=PAGE)
         self._exchanged_s, self._unfinished_s = by_neighbour.reshape(2, len(neighbours))
 
@@ -160,32 +123,6 @@ class SharedState:
         self.steps = steps
         self.cut_step = NEVER
         self.last_tick = NEVER
-        self.planned_step = NEVER
-        self.copied[self.copied < NEVER] = steps
-
-    def slice_of_chunks(self, first: int, end: int) -> slice:
-        """Return the span of the parameter vector that the chunks [`first`, `end`) cover."""
-        return slice(first * self.chunk, min(end * self.chunk, len(self.base)))
-
-    def chunks_in_range(self, start: int, stop: int) -> slice:
-        """Return the chunks that overlap the range [`start`, `stop`) of the parameter vector."""
-        return slice(start // self.chunk, -(-stop // self.chunk))
-
-    def take_written(self, chunks: range) -> bool:
-        """Return whether the script has directly modified any of these chunks; clear the flags."""
-        marks = self.written[chunks.start : chunks.stop]
-        found = bool(marks.any())
-        marks[:] = 0
-        return found
-
-    @property
-    def lr_factor(self) -> float:
-        """The factor for the learning rates; written by the communicator while it has the lock."""
-        return float(self._lr_factor[0])
-
-    def set_lr_factor(self, factor: float) -> None:
-        """Set the factor by which training multiplies its learning rates."""
-        self._lr_factor[0] = factor
 
     @property
     def stepped_s(self) -> float:

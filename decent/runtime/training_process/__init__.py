@@ -5,8 +5,8 @@ Otherwise steps of a millisecond would go without exchanges while the communicat
 Unchanged scripts keep together by their parts instead.
 
 Several GPUs that train one worker have one communicator, in the first process of the group. At each
-`gossip.step()` it sends the others one small message: add the corrections, or hand in your shard
-of the parameters. All add the same numbers in the same way, so copies stay equal to the bit.
+`gossip.step()` it broadcasts the parameters that its jobs have changed, so copies stay equal to the
+bit. Sharded parameters are gathered for each job.
 A communicator for each process would need groups of equal size that divide the model alike, one
 merge per process, and checkpoints that are consistent in two directions, and save nothing: the
 traffic is the same.

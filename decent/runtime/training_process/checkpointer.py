@@ -255,7 +255,6 @@ class Checkpointer:
             return
         self._session = None
         try:
-            session.sync()
             start_s = time.perf_counter()
             copy = partial(self._copy_state, steps, session.joined)
             state, agreed = session.checkpoint(copy, self._span)

@@ -1,9 +1,9 @@
 """`Gossip`, through which a training script takes part in a decentralised run.
 
-At `step()` the model is synchronised with a vector, through which a separate communicator process
-exchanges parameters with peers. A step may wait briefly for its exchanges (`exchange.wait`), and
-sites with private data wait for each other. In a script that runs alone, without `decent launch`
-and without a topology, `Gossip` changes nothing and costs nothing.
+A separate communicator process talks to the peers, and `step()` runs the jobs that it has queued
+for the model. A step may wait briefly for its exchanges (`exchange.wait`), and sites with private
+data wait for each other. In a script that runs alone, without `decent launch` and without a
+topology, `Gossip` changes nothing and costs nothing.
 
 `lifecycle` has the code behind its methods.
 """

@@ -3,11 +3,10 @@
 Some dynamics, such as DADAO, add a residual to the gradients before each optimizer step. All
 optimizers that update parameters of the model are observed, including those that Gossip was not
 given. Mistakes in a script become visible too: parameters without an optimizer, an optimizer that
-Gossip does not know, or one that trains a copy of the model. `ModelSync` is told when optimizers
+Gossip does not know, or one that trains a copy of the model. `JobRunner` is told when optimizers
 change the model, and when the last one of a local step has done so.
 """
 
-from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
@@ -21,9 +20,7 @@ from torch.utils.hooks import RemovableHandle
 from decent.errors import ModelError
 from decent.files.worker_log import say
 from decent.model.inventory import ParameterInventory
-from decent.model.vector import add_residual
-from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training_process.model_sync import ModelSync
+from decent.runtime.training_process.jobs.runner import JobRunner
 
 WARN_AFTER = 100
 """local steps without a change of the model, after which the user is warned"""
@@ -44,27 +41,21 @@ OTHER_MODEL = (
 class OptimizerHooks:
     """Observes all optimizers in this process, of which Gossip was given `optimizers`.
 
-    If the dynamics `has_residual`, it is added to the gradients; `lock` is held while it is read
-    from the `shared` state. `notes` are the warnings printed so far, each once, if it `warns`.
+    `notes` are the warnings printed so far, each once, if it `warns`.
     """
 
     def __init__(
         self,
         inventory: ParameterInventory,
         optimizers: list[Optimizer],
-        model_sync: ModelSync,
-        shared: SharedState,
-        lock: AbstractContextManager[object],
-        has_residual: bool = False,
+        jobs: JobRunner,
         warns: bool = True,
     ) -> None:
         self._warns = warns
         self._optimizers = optimizers
-        self._model_sync = model_sync
-        self._shared = shared
-        self._lock = lock
-        self._has_residual = has_residual
-        self._learnable = {id(each) for each in model_sync.parameters.values()}
+        self._jobs = jobs
+        self._model = jobs.model
+        self._learnable = {*map(id, jobs.model.learnable.ordered)}
         self._frozen = [*inventory.frozen]
         self._running: dict[Optimizer, set[int]] = {}
         """optimizers whose step has begun and not ended: one may call the step of another"""
@@ -81,8 +72,8 @@ class OptimizerHooks:
     def register(self) -> None:
         """Observe all optimizer steps from now on."""
         never_compiled: Any = torch.compiler.disable  # a script may compile its optimizer's step
-        self._before_change = never_compiled(self._model_sync.before_optimizer)
-        self._after_change = never_compiled(self._model_sync.after_optimizer)
+        self._before_change = never_compiled(self._jobs.before_optimizer)
+        self._after_change = never_compiled(self._jobs.after_optimizer)
         self._handles = [
             register_optimizer_step_pre_hook(self._before_step),
             register_optimizer_step_post_hook(self._after_step),
@@ -99,8 +90,6 @@ class OptimizerHooks:
         self._stepped.clear()
         self._steps += 1
         if self._steps == WARN_AFTER and self._trains_other_model:
-            self._model_sync.sync()  # otherwise it might not have seen a change
-        if self._steps == WARN_AFTER and self._trains_other_model:
             self._warn(OTHER_MODEL.format(self._other_optimizer))
 
     def check_trained(self) -> None:
@@ -113,13 +102,12 @@ class OptimizerHooks:
 
     @property
     def _trains_other_model(self) -> bool:
-        changed = self._trains_model or self._model_sync.transfer.model_changed
-        return bool(self._other_optimizer) and not changed
+        return bool(self._other_optimizer) and not (self._trains_model or self._model.has_changed())
 
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
         self._running.pop(optimizer, None)  # still there if its last step has raised
         if any(each.requires_grad for each in self._frozen):
-            self._model_sync.learnable.check()
+            self._model.learnable.check()
         updated = self._updated_by(optimizer)
         if not updated:
             self._other_optimizer = type(optimizer).__name__
@@ -127,8 +115,8 @@ class OptimizerHooks:
             self._trains_model = True
             if optimizer not in self._optimizers:
                 self._warn(UNKNOWN_OPTIMIZER.format(type(optimizer).__name__))
-            if self._has_residual:
-                self._add_residual(updated, _gradient_scale(optimizer))
+            if self._model.store.residual is not None:
+                self._model.add_residual(updated, _gradient_scale(optimizer))
         if updated and not any(self._running.values()):
             self._before_change()
         self._running[optimizer] = updated
@@ -144,18 +132,6 @@ class OptimizerHooks:
         ids = {id(each) for group in optimizer.param_groups for each in group["params"]}
         return ids & self._learnable
 
-    def _add_residual(self, updated: set[int], scale: float) -> None:
-        """Add the method's gradient correction, times `scale`, for the parameter ids `updated`."""
-        parameters = []
-        slots = []
-        views = self._model_sync.layout.flat_views(self._shared.state)
-        for parameter, view in zip(self._model_sync.parameters.values(), views, strict=True):
-            if id(parameter) in updated:
-                parameters.append(parameter)
-                slots.append(view)
-        with self._lock:
-            add_residual(parameters, slots, (self._shared.residual * scale).tolist())
-
     def _check_optimizers(self) -> None:
         """Raise ModelError for an optimizer of another model; warn of parameters without one."""
         updated = set[int]()
@@ -167,7 +143,7 @@ class OptimizerHooks:
                     remedy="create the optimizer after the model is complete",
                 )
             updated |= own
-        named = self._model_sync.parameters.items()
+        named = self._model.learnable.named.items()
         names = [name for name, each in named if id(each) not in updated]
         if names:
             text = ", ".join(names[:3])

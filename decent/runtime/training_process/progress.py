@@ -118,6 +118,7 @@ class RunProgress:
         self.batch = batch
         self._schedulers = schedulers
         self._meanwhile = meanwhile
+        self._pause: Callable[[float], None] = time.sleep
         self._reports: Reports
         self._pacer = Pacer(world.config.work.until)
         self.samples = SampleProgress(world, self)
@@ -175,6 +176,7 @@ class RunProgress:
         With `is_shared`, all workers share one step counter.
         """
         self._reports = session.reports
+        self._pause = session.pause
         self._pacer.follows_peers = is_shared
         self.samples.connect(session.joined, is_shared)
         self.send_progress()
@@ -205,7 +207,7 @@ class RunProgress:
         with Reminder(self._world.me, self._world.report) as reminder:
             while self.step >= self._reports.waits_from_step and not self.is_over:
                 reminder.remind("waiting for the other workers' model, or for their next step")
-                time.sleep(PAUSE_S)
+                self._pause(PAUSE_S)
                 self._meanwhile()
                 self.poll_end_of_run()
 

@@ -9,6 +9,7 @@ When all ranks have to take part in something, rank 0 sends them a command. They
 all ranks in the same way.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, cast
 
@@ -19,16 +20,13 @@ from torch.optim import Optimizer
 from decent.errors import ConfigError
 from decent.model.inventory import ParameterInventory
 from decent.model.memory import is_sharded, local_shard
-from decent.runtime.training_process.parameters.learnable import (
-    READ,
-    SET,
-    ParameterAccess,
-    access_tensors,
-)
 from decent.runtime.world import World
+from decent.store import Parameters
 
-CONTINUE, ACCESS, MODEL_STATE, OPTIMIZER_STATE, LOAD_OPTIMIZER = range(5)
+CONTINUE, GATHER, SCATTER, MODEL_STATE, OPTIMIZER_STATE, LOAD_OPTIMIZER = range(6)
 """the commands of rank 0"""
+BUCKET = 1 << 22
+"""About so many values are broadcast at once."""
 FACTOR_UNITS = 1 << 16
 """commands are integers, so the factor of the learning rates is sent as a multiple of 1/this"""
 
@@ -43,8 +41,8 @@ class SingleProcess:
     """`target` and `is_over` of rank 0's `RunProgress`, which `release_other_ranks` passes on"""
     is_first = True
     """whether this is rank 0"""
-    access: ParameterAccess | None = None
-    """how to access the parameters of all ranks; None: `ModelSync` does it"""
+    parameters: Parameters | None = None
+    """those of all ranks, as one vector; None for a single process"""
 
     def whole_model(self, model: nn.Module) -> nn.Module:
         """Return the model with whole parameters, to be saved in a file."""
@@ -97,17 +95,26 @@ class WorkerGroup(SingleProcess):
         trained = [*inventory.learnable.values()]
         frozen = inventory.frozen
         self._parameters = trained + [each for each in frozen if is_sharded(each)]
-        """all that `access` can reach: the learnable ones first, in the order of the vector"""
+        """all that commands can name: the learnable ones first, in the order of the vector"""
         self._whole_frozen = [each for each in frozen if not is_sharded(each)]
         self._gathered: dict[int, Tensor] = {}
         """copies of frozen parameters that are sharded, by number"""
+        self.changed = set[int]()
+        """the parameters that only rank 0 has changed so far, by number"""
+        kind = ShardedParameters if self._sharded else ReplicatedParameters
+        self.parameters = kind(self, trained, self._wide)
 
     # commands, as rank 0 gives them
 
-    def access(self, numbers: range, action: int, values: Tensor | None = None) -> Tensor:
-        """Read, add to or set the parameters with these indices at all ranks."""
-        self._send_command(ACCESS, numbers.start, numbers.stop, action)
-        return self._access(numbers, action, values)
+    def read(self, number: int) -> Tensor:
+        """Return the values of a sharded parameter, in one dimension."""
+        self._send_command(GATHER, number)
+        return self._gather(number)
+
+    def write(self, numbers: range, values: Tensor) -> None:
+        """Set neighbouring parameters to `values`, which have one dimension, at all ranks."""
+        self._send_command(SCATTER, numbers.start, numbers.stop)
+        self._scatter(numbers, values.to(self._parameters[numbers[0]].device, self._wide))
 
     def model_state(self) -> dict[str, Any]:
         """Return the whole state of the model, in CPU memory."""
@@ -141,15 +148,23 @@ class WorkerGroup(SingleProcess):
             return parameter
         number = next(k for k, each in enumerate(self._parameters) if each is parameter)
         if number not in self._gathered:
-            values = self.access(range(number, number + 1), READ)
+            values = self.read(number)
             self._gathered[number] = values.view(parameter.shape).to("cpu", parameter.dtype)
         return self._gathered[number]
 
     def _write_back(self) -> None:
-        """Copy the gathered parameters back into their shards."""
+        """Give all ranks the parameters that were gathered, or changed at rank 0."""
         for number, values in self._gathered.items():
-            self.access(range(number, number + 1), SET, values.reshape(-1).to(self._wide))
+            self.write(range(number, number + 1), values.reshape(-1))
         self._gathered.clear()
+        waiting = deque(sorted(self.changed))
+        self.changed.clear()
+        while waiting:
+            first = waiting.popleft()
+            flats = [self._parameters[first].data.reshape(-1)]
+            while waiting and waiting[0] == first + len(flats) and sum(map(len, flats)) < BUCKET:
+                flats.append(self._parameters[waiting.popleft()].data.reshape(-1))
+            self.write(range(first, first + len(flats)), torch.cat(flats))
 
     def whole_model(self, model: nn.Module) -> nn.Module:
         return GatheredModel(self, model) if self._sharded else model
@@ -172,9 +187,10 @@ class WorkerGroup(SingleProcess):
                 self.target = arguments[1]
                 self.is_over = bool(arguments[2])
                 return
-            if command == ACCESS:
-                start, stop, action = arguments
-                self._access(range(start, stop), action, None)
+            if command == GATHER:
+                self._gather(arguments[0])
+            elif command == SCATTER:
+                self._scatter(range(*arguments[:2]), None)
             elif command == MODEL_STATE:
                 self._model_state()
             elif command == OPTIMIZER_STATE:
@@ -204,24 +220,22 @@ class WorkerGroup(SingleProcess):
         for name, each in objects.items():
             each.load_state_dict(states[name])
 
-    def _access(self, numbers: range, action: int, values: Tensor | None) -> Tensor:
+    def _gather(self, number: int) -> Tensor:
+        data: Any = self._parameters[number].data
+        values: Tensor = data.full_tensor() if is_sharded(data) else data.clone()
+        return values.reshape(-1)
+
+    def _scatter(self, numbers: range, values: Tensor | None) -> None:
         parameters = [self._parameters[k].data for k in numbers]
         sizes = [each.numel() for each in parameters]
-        if action != READ:
-            if values is None:  # rank 0 has them
-                values = torch.empty(sum(sizes), dtype=self._wide, device=parameters[0].device)
-            distributed.broadcast(values, 0)
-        if not self._sharded:
-            return access_tensors(parameters, action, values)
-
-        shards = [local_shard(each) for each in parameters]
-        own_values = None
-        if values is not None:
-            own = map(_shard_of, parameters, torch.split(values, sizes))
-            own_values = torch.cat([each.reshape(-1) for each in own])
-        result = access_tensors(shards, action, own_values)
-        results = torch.split(result, [each.numel() for each in shards])
-        return torch.cat([*map(_gather_shards, parameters, shards, results)])
+        if values is None:  # rank 0 has them
+            values = torch.empty(sum(sizes), dtype=self._wide, device=parameters[0].device)
+        distributed.broadcast(values, 0)
+        for parameter, own in zip(parameters, torch.split(values, sizes), strict=True):
+            if is_sharded(parameter):
+                local_shard(parameter).copy_(_shard_of(parameter, own))
+            else:
+                parameter.copy_(own.view(parameter.shape))
 
     def _model_state(self) -> dict[str, Any]:
         from torch.distributed.checkpoint import state_dict as states
@@ -279,19 +293,28 @@ def _shard_of(parameter: Any, values: Tensor) -> Tensor:
     return distribute_tensor(whole, mesh, placements, src_data_rank=None).to_local()
 
 
-def _gather_shards(parameter: Any, shard: Tensor, values: Tensor) -> Tensor:
-    """All-gather the ranks' `values` for their shards of `parameter` into one 1-D tensor."""
-    from torch.distributed.tensor import DTensor
+class ReplicatedParameters(Parameters):
+    """The parameters of rank 0. The other ranks get their changes before they continue."""
 
-    distributed_values = DTensor.from_local(
-        values.view(shard.shape),
-        parameter.device_mesh,
-        parameter.placements,
-        run_check=False,
-        shape=parameter.shape,
-        stride=parameter.stride(),
-    )
-    return distributed_values.full_tensor().reshape(-1)
+    def __init__(self, group: WorkerGroup, tensors: Sequence[Tensor], dtype: torch.dtype) -> None:
+        super().__init__(tensors, dtype)
+        self._group = group
+
+    def _put_back(self, number: int, flat: Tensor) -> None:
+        super()._put_back(number, flat)
+        self._group.changed.add(number)
+
+
+class ShardedParameters(ReplicatedParameters):
+    """The parameters of all ranks together. Each use gathers whole tensors."""
+
+    may_be_tiled = False
+
+    def _flat(self, number: int) -> Tensor:
+        return self._group.read(number)
+
+    def _put_back(self, number: int, flat: Tensor) -> None:
+        self._group.write(range(number, number + 1), flat)
 
 
 class GatheredOptimizer:

@@ -47,7 +47,7 @@ class PeerWaits:
                 self._count_wait(self._positions.laggards(0))
                 names = name_workers(self._positions.laggards(0))
                 reminder.remind(f"waiting for {names} to reach step {self._positions.step}")
-                time.sleep(min(POLL_S, max(0.001, self._reports.step_s / 4)))
+                self._gossip.pause(min(POLL_S, max(0.001, self._reports.step_s / 4)))
                 self._gossip.poll_while_waiting()
                 self._reports.exchange()
                 has_waited = True

@@ -234,11 +234,11 @@ class ModelAveraging:
             with self._timer.waiting_for_peers():
                 self._division.reports.exchange(at_once=True)
                 self.meetings.end()
-            views = self._gossip.peer_session.shared_parameters()
+            views = self._gossip.peer_session.own_parameters()
         for parameter, (dtype, device) in zip(learnable, kinds or self._model.kinds, strict=True):
             view = views.get(id(parameter))
             if view is not None and (view.dtype, view.device) == (dtype, device):
-                parameter.data = view  # the model only follows the vector, so it needs no copy
+                parameter.data = view  # so the merge needs no further copy
             elif not parameter.is_cpu and (parameter.dtype, parameter.device) == (dtype, device):
                 on_host[id(parameter)] = parameter.data.cpu()  # a second copy might not fit there
             else:

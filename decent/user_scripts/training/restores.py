@@ -12,7 +12,6 @@ So a worker that finds other weights than its last step has left
 Scripts that have left a pass at different steps begin the next one at the latest of these.
 """
 
-import time
 from collections.abc import Callable
 
 from decent.files.worker_log import say
@@ -112,7 +111,7 @@ class Restores:
                 if not awaited:
                     return
                 reminder.remind(f"waiting for {name_workers(awaited)} to replace the weights too")
-                time.sleep(POLL_S)
+                self._common.pause(POLL_S)
                 self._gossip.poll_while_waiting()
 
     def _take_latest_step(self) -> None:

@@ -1,12 +1,13 @@
 """The codes: the ways in which workers compress what they send.
 
-Gossip and the default method send changes to the pieces of a model in integers:
+Gossip and the default method send changes to the pieces of a model in integers. `decent.store`
+does the arithmetic on the model's device, and these modules turn its results into messages:
 
     coder        their one interface: encodes and decodes a piece in any code, and chooses factors
     vectors      what a code has to decode to
     common       the model in integers, which stays the same at all workers that add the same
-    dense        one or two bits for every value; numba compiles its loops in `kernels`
-    factors      a low-rank approximation of each matrix; its loops are in `factor_kernels`
+    dense        one or two bits for every value
+    factors      a low-rank approximation of each matrix
     sparse       only the largest values. Small models, and those in float64, have no other code
     compressor   a user's own code
     tensors      finds the matrices in a piece

@@ -20,8 +20,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from decent.worker.codes.codecs import RAW_DEFLATE, DType, EncodedChunk
-from decent.worker.codes.common import LARGEST, UNIT
 from decent.worker.codes.mean_chunks import MeanEncoding
+from decent.worker.codes.vectors import LARGEST, UNIT
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 from decent.worker.wire.messages import GROUP

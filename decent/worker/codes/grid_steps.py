@@ -2,7 +2,6 @@
 
 import numpy as np
 
-from decent.worker.codes.common import UNIT, CommonModel
 from decent.worker.slots import Array
 from decent.worker.wire.messages import GROUP
 
@@ -13,13 +12,6 @@ COARSE = 6.0, 3 / 8
 """the same for a mean that would take long"""
 WITHOUT_DISTANCE = 2**-10
 """replaces both while no edge has measured the distance; about the precision of float16"""
-
-
-def chunk_of(model: CommonModel, span: slice) -> Array:
-    piece = model.piece_at(span.start)
-    start = model.spans[piece].start
-    values: Array = model.pieces[piece][span.start - start : span.stop - start] * UNIT
-    return values
 
 
 def steps_within(shares: tuple[float, float], distance: Array, values: Array) -> Array:

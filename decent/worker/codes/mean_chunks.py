@@ -37,6 +37,9 @@ class MeanEncoding:
         """The checksum of the earlier mean that deltas refer to, or 0 without one."""
         return 0 if self.reference is None else m.checksum(self.reference)
 
+    def read_references(self) -> None:
+        """Queue the jobs that bring the integers to the host which this encoding refers to."""
+
     def slow_edges(self) -> list[m.Pair]:
         """Return the edges of this worker that the chunks should avoid."""
         return []

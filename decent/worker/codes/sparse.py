@@ -19,8 +19,6 @@ from decent.worker.codes.vectors import Coded, SparseVector
 from decent.worker.slots import Array
 from decent.worker.wire.messages import MAX_LAYERS, Layer
 
-SAMPLE = 16_384
-"""the approximate number of values that are sampled to find the threshold"""
 SHARES = np.geomspace(1e-7, 0.9, 200)
 BITS = SHARES * (np.log2(1 / SHARES) + 2.9 + 1.2 * SHARES)
 """the bits per element needed to send each fraction in `SHARES` of a Gaussian vector"""
@@ -31,19 +29,35 @@ def density_for_bits(bits: float) -> float:
     return float(np.interp(bits, BITS, SHARES))
 
 
-def encode(values: Array, share: float, unit: float) -> Coded[SparseVector] | None:
-    """Encode about the largest fraction `share` of the finite `values`, in multiples of `unit`.
-    Return None if all are smaller than `unit`."""
-    magnitudes = np.abs(values)
-    threshold = max(unit, _magnitude_threshold(magnitudes, share))
-    positions = np.flatnonzero(magnitudes >= threshold)
-    most = 2 * max(1, round(share * values.size))
-    if positions.size > most:  # the sample has misled, or many values are equal
-        largest = np.argpartition(magnitudes[positions], -most)[-most:]
-        positions = positions[np.sort(largest)]
-    if not positions.size:
-        return None
-    selected = values[positions]
+def encode_largest(
+    positions: Array, values: Array, size: int, unit: float, limit: int, count: int = 0
+) -> Coded | None:
+    """Encode the `values` at these `positions` of a vector, in multiples of `unit`.
+
+    Only the `count` largest are sent, if that is given, and fewer until the payload has at most
+    `limit` bytes. Return None if all are smaller than `unit`.
+    """
+    count = count or values.size
+    while True:
+        positions, values = _largest_of(positions, values, count, unit)
+        if not positions.size:
+            return None
+        coded = _encode(positions, values, size, unit)
+        count = positions.size // 2
+        if coded.payload.nbytes <= limit or not count:
+            return coded
+
+
+def _largest_of(positions: Array, values: Array, count: int, unit: float) -> tuple[Array, Array]:
+    """Return the positions and values of at most the `count` largest, if they reach `unit`."""
+    kept = np.flatnonzero(np.abs(values) >= unit)
+    if kept.size > count:
+        kept = kept[np.sort(np.argpartition(np.abs(values[kept]), -count)[-count:])]
+    return positions[kept], values[kept]
+
+
+def _encode(positions: Array, selected: Array, size: int, unit: float) -> Coded:
+    """Encode the `selected` values of a vector of this `size`, in multiples of `unit`."""
     magnitudes = np.abs(selected)
     threshold = float(magnitudes.min())
     ratio = max(2.0, (float(magnitudes.max()) / threshold) ** (1 / MAX_LAYERS))
@@ -51,7 +65,6 @@ def encode(values: Array, share: float, unit: float) -> Coded[SparseVector] | No
     bits = []
     members = []
     layers = []
-    size = values.size
     chosen = positions
     while chosen.size:
         bits += _write_positions(chosen, size)
@@ -67,7 +80,9 @@ def encode(values: Array, share: float, unit: float) -> Coded[SparseVector] | No
         magnitudes = magnitudes[chosen]
     negative = selected < 0
     payload = np.packbits(np.concatenate([*bits, negative.view(np.uint8)]))
-    return Coded(tuple(layers), payload, _assemble_vector(members, layers, negative.view(np.uint8)))
+    vector = _assemble_vector(members, layers, negative.view(np.uint8))
+    sent = vector.integers * unit
+    return Coded(tuple(layers), payload, vector, float(sent @ (2 * selected - sent)))
 
 
 def decode(layers: Sequence[Layer], payload: Array, size: int) -> SparseVector:
@@ -87,15 +102,6 @@ def decode(layers: Sequence[Layer], payload: Array, size: int) -> SparseVector:
     if not count <= bits.size < count + 8:
         raise ProtocolError("malformed update: the numbers of signs and values differ")
     return _assemble_vector(members, layers, bits[:count])
-
-
-def _magnitude_threshold(magnitudes: Array, share: float) -> float:
-    """Estimate from a sample the magnitude that the top fraction `share` of the values reach."""
-    wanted = max(SAMPLE, round(30 / share))
-    stride = (magnitudes.size // wanted) | 1  # odd, so that it does not stay in one column
-    sample = magnitudes[::stride]
-    rank = sample.size - max(1, round(share * sample.size))
-    return float(np.partition(sample, rank)[rank])
 
 
 def _assemble_vector(

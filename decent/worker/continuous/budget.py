@@ -110,7 +110,7 @@ class SendBudget:
         work_s = dense_work_s(self._replica.slots.values, workers, self._context.limits.costs)
         if self._is_training_paused():
             return work_s
-        return max(work_s / self._context.limits.effort, self._context.unhurried_s(work_s))
+        return max(work_s / self._context.limits.job_share, self._context.unhurried_s(work_s))
 
     def plan_dense(self, least_s: float, sparse_s: float) -> DenseRound | None:
         """Plan a dense round of at least `least_s`, unless a sparse one of `sparse_s` is better."""
@@ -148,7 +148,8 @@ class SendBudget:
     def _factor_values(self) -> float:
         """The values of an exchange in factors that takes the processor as long as a round."""
         exchanges = 1 + RECEIVE_WORK * len(self._replica.live_peers)
-        return exchanges * self._replica.slots.values / self._cpu_budget_fraction
+        share = 1.0 if self._is_training_paused() else self._context.limits.job_share
+        return exchanges * self._replica.slots.values / share
 
     def work_s(self, factor_bits: float) -> float:
         """Return the least duration of a round with so many `factor_bits`, or with 0 in signs."""

@@ -12,25 +12,18 @@ stays high, sites begin to correct the drift, and go on to the end. Any earlier,
 would slow them down. With it, a worker does this:
 
 1. It *sets its unsent changes aside*, and so computes its gradients at a. They are sent as before
-   (error feedback: Karimireddy et al., arXiv 1901.09847). The step that training makes meanwhile is
-   expected to be like the latest one, and is set aside in advance.
+   (error feedback: Karimireddy et al., arXiv 1901.09847).
 2. Such a gradient acts on a some steps later, and with momentum that makes training oscillate. So
    the parameters *look ahead*: they follow the latest updates further than a does. A step that
-   waits for its exchanges needs neither this, nor to be set aside in advance.
+   waits for its exchanges does not need this.
 3. Nothing undoes a step that is far too long before it is sent. So such a step is shortened.
 
 Late gradients also bear less of a raised rate, so `learning.scaled_rates` limits it.
-experiments/sites has the measurements.
+experiments/sites has the measurements, and `decent.store.feedback` the arithmetic.
 
 It gives up the exact sum: changes that are unsent when the correction begins are dropped, and so is
 the excess of a shortened step.
 """
-
-from typing import NamedTuple
-
-import numpy as np
-
-from decent.worker.slots import Array
 
 OPPOSITION_MEMORY = 0.9
 """The weight of an update in u_j after one more round. Sums of only two or three rounds are mostly
@@ -44,7 +37,7 @@ DELAY_TO_BEGIN, DELAY_TO_END = 2.5, 4.0
 """the maximum staleness of updates, in steps, for the correction to begin and to continue"""
 
 LR_FACTOR = 0.125
-"""Setting a step aside in advance is unstable above a quarter of the highest rate of one machine.
+"""Gradients that act a step late are unstable above a quarter of the highest rate of one machine.
 Updates are divided by this factor, so that the common model makes the steps of one machine."""
 LOST_ROUNDS = 3
 """The first rounds send nothing, because their steps were made without `LR_FACTOR`."""
@@ -102,58 +95,3 @@ class DriftCorrection:
 
     def stop(self) -> None:
         self._corrected_rounds = 0
-
-
-class ErrorFeedback(NamedTuple):
-    """An error-feedback buffer: unsent changes up to `step`, kept out of the parameters."""
-
-    step: int
-    unsent: Array
-    offset: Array
-    """the steps that training is expected to make until its model follows, minus the look-ahead"""
-    usual: float = 0.0
-    """the running average of a step's norm"""
-    rounds: int = 1
-    """the number of rounds in which changes were set aside"""
-    look_ahead: float = LOOK_AHEAD
-
-    @property
-    def total(self) -> Array:
-        total: Array = self.unsent + self.offset
-        return total
-
-
-def next_error_feedback(
-    before: ErrorFeedback | None, difference: Array, step: int, lag: int, pace: float = 1.0
-) -> tuple[ErrorFeedback, Array | float]:
-    """Return the error-feedback buffer after `step`, and the changes that are clipped away.
-
-    `difference` has the unsent changes. It loses what is cut off, and is kept in the result.
-    Training makes `lag` further steps before its model follows. A site makes a step only in the
-    share `pace` of those that are counted.
-    """
-    look_ahead = LOOK_AHEAD if lag else 0.0
-    if before is not None and step <= before.step:
-        return before._replace(unsent=difference), 0.0
-    rounds = 1 if before is None else before.rounds + 1
-    if before is None or rounds <= LOST_ROUNDS:
-        everything = difference.copy()
-        difference[:] = 0
-        offset = np.zeros_like(difference)
-        return ErrorFeedback(step, difference, offset, 0.0, rounds, look_ahead), everything
-
-    steps = step - before.step
-    change = difference - before.unsent
-    length = float(np.linalg.norm(change)) / steps
-    usual = before.usual
-    if rounds <= LOST_ROUNDS + FIRST_ROUNDS / pace:
-        usual = max(usual, length)
-    cut: Array | float = 0.0
-    if length > LONGEST * usual > 0:
-        cut = change * (1 - LONGEST * usual / length)
-        difference -= cut
-        change -= cut
-    if length > IDLE * usual:
-        usual = min(MOST_GROWTH * usual, usual + ADAPTATION * (length - usual))
-    change *= lag * pace / steps
-    return ErrorFeedback(step, difference, change, usual, rounds, look_ahead), cut

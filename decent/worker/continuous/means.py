@@ -23,9 +23,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
+
 from decent.errors import ProtocolError
 from decent.worker.codes.tensors import Shapes, Tensors
-from decent.worker.codes.vectors import Vector
+from decent.worker.codes.vectors import UNIT, Vector
 from decent.worker.context import Context
 from decent.worker.continuous.history import StoredUpdate
 from decent.worker.continuous.recovery import Recovery
@@ -82,6 +84,7 @@ class ContinuousMeans:
         self._report: m.Report | None = None  # on its contribution to that
         self._decoded: dict[int, tuple[StoredUpdate, Vector]] = {}
         """by origin, its next update"""
+        self._has_postponed_updates = False  # until the store has caught up
         self._look_for_gaps_s = -math.inf
         self._stalled_s: float | None = None  # since when only missing updates delay the merge
 
@@ -132,6 +135,7 @@ class ContinuousMeans:
     def expect_restored(self) -> None:
         """Stop sending, and choose the next generation before a peer can have begun it."""
         self._expects_restored = True
+        self.sender.abandon_round()
         self._generation = self.replica.history.generation + 1
 
     def on_restored(self) -> None:
@@ -148,8 +152,13 @@ class ContinuousMeans:
     def poll(self) -> None:
         """Send the updates, retransmission requests and status messages that are due."""
         context = self.context
+        self.sender.outbox.send_due()
+        if self.replica.is_beginning:
+            return
         if not (self._rest.is_fixed or self._expects_restored):
             self._count_sleep_as_outage()
+            if self._has_postponed_updates:
+                context.deferred.run("updates", self._apply_updates, context.now_s)
             self.recovery.poll()
             if self.replica.screen.holds and self.replica.complete and self._statuses.has_news:
                 context.deferred.run("judge", self._recheck_held_changes, context.now_s)
@@ -158,14 +167,17 @@ class ContinuousMeans:
             self.sender.poll()
             if self._merges and self._has_final_updates():
                 context.deferred.run("fix", self._freeze_merge_contribution, context.now_s)
-        if context.now_s >= self._statuses.next_s():
+        if context.now_s >= self._statuses.next_s() and not self.replica.is_beginning:
             self._statuses.send(self.merges_coarsely)
 
     def next_s(self) -> float:
-        status_s = self._statuses.next_s()
+        next_s = self.sender.outbox.next_s()
+        if self.replica.is_beginning:
+            return next_s
+        next_s = min(next_s, self._statuses.next_s())
         if self._rest.is_fixed or self._expects_restored:
-            return status_s
-        return min(status_s, self._held_due_s, self.sender.next_s(), self.recovery.next_s())
+            return next_s
+        return min(next_s, self._held_due_s, self.sender.next_s(), self.recovery.next_s())
 
     def _count_sleep_as_outage(self) -> None:
         """Go on without the peers that miss this worker, because it has slept.
@@ -187,7 +199,7 @@ class ContinuousMeans:
         return math.inf if is_blocked else self.replica.own.held_until_s
 
     def _give_up_held(self) -> None:
-        self.replica.give_up_held(self.context.now_s)
+        self.replica.own.give_up_held(self.context.now_s)
 
     def _recheck_held_changes(self) -> None:
         if not self._rest.is_fixed:
@@ -267,7 +279,11 @@ class ContinuousMeans:
 
     def _apply_updates(self) -> None:
         replica = self.replica
+        self._has_postponed_updates = False
         while not self._rest.is_fixed and (entry := replica.history.next_in_order()) is not None:
+            self._has_postponed_updates = replica.is_backlogged
+            if self._has_postponed_updates:
+                break
             content = entry.content
             if content.previous != replica.history.origins[content.origin].check:
                 # Its origin has restarted, and has used a number again of which it did not know.
@@ -400,11 +416,12 @@ class ContinuousMeans:
             return
         self.merges_coarsely = self.needs_mean and not self._merges_whole_models
         if self._merges_whole_models or self.merges_coarsely:
-            self.replica.give_up_held()
+            self.replica.own.give_up_held()
             self._report = self.sender.report_unsent_changes()
         else:
             self.replica.load_common_model()
         self._rest.is_fixed = True
+        self.context.read_model_now()
 
     def prepare_merge(self, merge: TreeAllReduce) -> None:
         """Set up the final `merge` to average whole models, or only to compare their checksums."""
@@ -413,12 +430,18 @@ class ContinuousMeans:
             merge.encoding = replace(merge.encoding, reference=merge.vector, is_result=True)
 
     def common_pieces(self) -> Iterator[tuple[int, Array]]:
-        """Yield each piece of the common model with its start; without one, of the parameters."""
+        """Yield each piece of the common model with its start; without one, of the parameters.
+
+        Call this only while training waits.
+        """
         replica = self.replica
-        for piece, span in enumerate(replica.common.spans):
-            own = replica.slots.array[0, span]
-            is_usable = replica.complete and not replica.is_recovering
-            yield span.start, replica.common.values(piece) if is_usable else own
+        array = replica.slots.array
+        if replica.complete and not replica.is_recovering:
+            for span, integers in zip(replica.common.spans, replica.common.read_now(), strict=True):
+                yield span.start, np.multiply(integers, UNIT, dtype=array.dtype)
+        else:
+            self.context.read_model_now()
+            yield from ((span.start, array[0, span]) for span in replica.common.spans)
 
     # checkpoints
 

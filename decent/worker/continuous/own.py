@@ -1,7 +1,7 @@
 """A worker's own changes, where they are not simply its parameters minus the common model.
 
-They are *set aside* while drift is corrected (`drift`), *proposed* to collectors (`stripes`), or
-held until its peers' changes take their place.
+They are *proposed* to collectors (`stripes`), or held until its peers' changes take their place.
+The store counts both as sent when it encodes a piece.
 
 Of a change q that it has sent, a worker keeps only its share w·q. If it gave up the rest at once,
 it would fall back until its peers' updates arrive, and make the same steps again. So it *holds* the
@@ -11,14 +11,14 @@ Workers with different data hold nothing: their own changes are no estimate of t
 """
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 
-from decent.worker.codes.common import UNIT, CommonModel
-from decent.worker.codes.dense import Changes
-from decent.worker.codes.vectors import Vector
-from decent.worker.continuous.drift import ErrorFeedback
+from decent.worker.codes.common import CommonModel
+from decent.worker.codes.vectors import UNIT, SparseVector, Vector
 from decent.worker.continuous.history import StoredUpdate
-from decent.worker.slots import Array, Slots
+from decent.worker.jobs import Term
+from decent.worker.slots import Array
 
 
 @dataclass(eq=False)
@@ -39,40 +39,32 @@ class HeldUpdate:
     def piece(self) -> int:
         return self.entry.content.piece
 
+    @property
+    def term(self) -> Term:
+        return Term(self.vector, factor=self.factor * UNIT)
+
 
 class OwnChanges:
-    """What one worker has set aside, proposed and held."""
+    """What one worker has proposed and held."""
 
-    def __init__(self, common: CommonModel, slots: Slots) -> None:
-        self.aside: dict[int, ErrorFeedback] = {}
-        """by piece, changes of this worker that are not in its parameters"""
+    def __init__(self, common: CommonModel) -> None:
         self.proposed: dict[int, tuple[Array, Array]] = {}
         """by piece, the positions and values of this worker's latest proposals"""
         self.held: list[HeldUpdate] = []
         """the oldest first"""
         self._common = common
-        self._slots = slots
 
     def clear(self) -> None:
-        self.aside.clear()
+        """Forget all, because the store does."""
         self.proposed.clear()
         self.held.clear()
 
-    def unsent(self, piece: int) -> Changes:
-        """Return the changes in a piece that this worker has yet to send."""
-        changes = self._common.changes(piece)
-        held = [each for each in self.held if each.piece == piece]
-        if not (held or piece in self.aside or piece in self.proposed):
-            return changes
-        difference = changes.values
-        if piece in self.aside:
-            difference += self.aside[piece].total
+    def apply(self, piece: int, terms: Sequence[Term] = ()) -> None:
+        """Add `terms` to a piece, and tell the store what is held and proposed there now."""
+        held = [each.term for each in self.held if each.piece == piece]
         if piece in self.proposed:
-            positions, values = self.proposed[piece]
-            difference[positions] -= values
-        for each in held:
-            each.vector.add_to(difference, each.factor * UNIT)
-        return Changes.of(difference, changes.common_norm, changes.has_zeros)
+            held.append(Term(SparseVector(*self.proposed[piece]), factor=-1.0))
+        self._common.apply(piece, terms, held)
 
     def subtract_proposed(self, piece: int) -> None:
         """Subtract from the parameters the changes that were last proposed.
@@ -81,30 +73,19 @@ class OwnChanges:
         would make the same steps again, and training would oscillate.
         """
         if piece in self.proposed:
-            positions, values = self.proposed.pop(piece)
-            self._slots.add_sparse(positions + self._common.spans[piece].start, -values)
+            vector = SparseVector(*self.proposed.pop(piece))
+            self.apply(piece, [Term(vector, factor=-1.0, sent=1.0)])
 
-    def set_aside(self, piece: int, aside: ErrorFeedback | None, cut: Array | float = 0.0) -> None:
-        """Replace the error-feedback buffer of a piece with `aside`.
+    def give_up_held(self, until_s: float = math.inf) -> None:
+        """Take the held updates that are overdue at `until_s` out of the parameters."""
+        while self.held and self.held_until_s <= until_s:
+            held = self.held.pop(0)
+            self.apply(held.piece, [held.term])
 
-        The old buffer is added back to the parameters, and the new one is subtracted. The
-        changes `cut` are subtracted permanently.
-        """
-        before = self.aside.pop(piece, None)
-        if before is None and aside is None:
-            return
-        values = self._slots.array[0, self._common.spans[piece]] - cut
-        if before is not None:
-            values += before.total
-        if aside is not None:
-            values -= aside.total
-            self.aside[piece] = aside
-        self._slots.assign(self._common.chunks[piece], values)
-
-    def return_sent(self, piece: int, sent: Vector, unit: float) -> None:
-        """Move unit·sent from a piece's error-feedback buffer back to the parameters."""
-        sent.add_to(self.aside[piece].unsent, -unit)
-        self._common.add_to_parameters(piece, sent, unit)
+    def drop_held(self) -> None:
+        """Leave the held updates in the parameters for good."""
+        while self.held:
+            self.apply(self.held.pop().piece)
 
     @property
     def held_until_s(self) -> float:

@@ -130,7 +130,7 @@ class Recovery:
         origins = range(replica.workers) if replica.breaks.has_forked(status) else [me]
         self._adopt_history_of(status)
         self.begin()
-        replica.own.held.clear()
+        replica.own.drop_held()
         replica.stripes.sums.clear()
         statuses = replica.statuses(same_root=True)
         for worker in origins:

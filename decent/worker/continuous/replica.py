@@ -1,29 +1,35 @@
 """One worker's copy of the common model, its parameters next to it, and what its peers report."""
 
 import math
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 from statistics import median
 from typing import Any
 
 import msgspec
-import numpy as np
 
 from decent.errors import ProtocolError
-from decent.worker.codes.coder import Coder
-from decent.worker.codes.common import UNIT
+from decent.worker import jobs
+from decent.worker.codes.coder import Changes, Coder, Request
 from decent.worker.codes.tensors import Tensors
-from decent.worker.codes.vectors import SparseVector, Vector
+from decent.worker.codes.vectors import UNIT, SparseVector, Vector
 from decent.worker.context import Context
 from decent.worker.continuous.breaks import PeerOutages
-from decent.worker.continuous.drift import DriftCorrection, ErrorFeedback
-from decent.worker.continuous.history import StoredUpdate, UpdateHistory, history_capacity_bytes
+from decent.worker.continuous.drift import DriftCorrection
+from decent.worker.continuous.history import (
+    OVERHEAD,
+    StoredUpdate,
+    UpdateHistory,
+    history_capacity_bytes,
+)
 from decent.worker.continuous.own import HeldUpdate, OwnChanges
-from decent.worker.continuous.screen import OutlierScreen
-from decent.worker.continuous.step_size import StepSize, sample_stride
+from decent.worker.continuous.screen import SAMPLE, OutlierScreen
+from decent.worker.continuous.step_size import StepSize
 from decent.worker.continuous.stripes import LEAST_COLLECTORS, Stripe, Stripes, StripeSum
 from decent.worker.continuous.uplink import DelayMeter, LinkRate
+from decent.worker.jobs import Code, Term
 from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array, Slots
 from decent.worker.wire import messages as m
@@ -61,10 +67,7 @@ class PeerState:
 
 
 class Replica:
-    """A worker's replica of the common model, kept in step with its local parameters.
-
-    Call the methods that change either only while holding the state's lock.
-    """
+    """A worker's replica of the common model, kept in step with its local parameters."""
 
     def __init__(
         self,
@@ -78,9 +81,9 @@ class Replica:
         self.slots = slots
         self.workers = len(peers) + 1
         self.others = {number: PeerState(peer) for number, peer in peers.items()}
-        self.coder = Coder(context, slots, tensors)
+        self.coder = Coder(context, slots, tensors, signs_for_factors=False)
         self.has_dense_code = self.coder.has_dense_code
-        self.divide_model(self._best_pieces)
+        self._divide(self._best_pieces)
         self.history = UpdateHistory.beginning_at(
             0, 0, self.workers, history_capacity_bytes(slots.values)
         )
@@ -89,6 +92,10 @@ class Replica:
         self.drift = DriftCorrection()
         self.complete = False
         """whether there is a common model, and this worker has all of it"""
+        self.is_beginning = False
+        """whether the store is about to make the parameters the common model"""
+        self._backlog = deque[tuple[int, int]]()  # job and size of updates that are to be added
+        self._backlog_bytes = 0
         self.is_recovering = False
         """whether the common model is on its way to a peer's. The parameters do not follow it"""
         self.read_s = -math.inf
@@ -99,14 +106,18 @@ class Replica:
         """increases whenever the difference of the parameters to the common model is replaced"""
 
     def divide_model(self, pieces: Pieces) -> None:
-        """Divide the model into pieces, and begin all that is kept by piece."""
+        """Free the common model, divide it into pieces, and begin all that is kept by piece."""
+        self.common.free()
+        self._divide(pieces)
+
+    def _divide(self, pieces: Pieces) -> None:
         context = self.context
         self.pieces = pieces
         least = context.limits.least_pieces if pieces else 0
         self.common = self.coder.divide(least, keeps_matrices_whole=pieces == Pieces.FACTORS)
         is_site = context.limits.sites is not None
         self.screen = OutlierScreen(context.me, len(self.common.spans), is_site)
-        self.own = OwnChanges(self.common, self.slots)
+        self.own = OwnChanges(self.common)
         self.stripes = Stripes(self.common, self.workers)
 
     @property
@@ -192,18 +203,29 @@ class Replica:
         """Make this worker's parameters the common model."""
         self.own.clear()
         self.stripes.sums.clear()
-        self.common.copy_from(self.slots.array[0], self.context.keep_alive)
-        checks = np.array([m.checksum(piece) for piece in self.common.pieces], np.uint64)
-        root = 1 + (m.checksum(checks) + generation) % ROOTS + self.pieces * ROOTS
-        self.history = UpdateHistory.beginning_at(root, generation, self.workers, self.history.room)
-        self.complete = True
-        self.start_again()
+        self.history = UpdateHistory.beginning_at(0, generation, self.workers, self.history.room)
+        self.complete = False
+        self.is_beginning = True
+        self.version += 1
+
+        def on_copied(check: int) -> None:
+            root = 1 + (check + generation) % ROOTS + self.pieces * ROOTS
+            room = self.history.room
+            self.history = UpdateHistory.beginning_at(root, generation, self.workers, room)
+            self.complete = True
+            self.is_beginning = False
+            self.start_again()
+
+        self.coder.forget_zeros()
+        self.common.copy_parameters(on_copied)
 
     def discard_common_model(self) -> None:
         """Discard this worker's copy of the common model, but keep its own parameters."""
         before = self.history
         self.history = UpdateHistory.beginning_at(0, before.generation, self.workers, before.room)
-        self.common.set_pieces([])
+        self.own.clear()
+        self.common.free()
+        self.coder.forget_zeros()
         self.stripes.sums.clear()
         self.complete = False
         self.version += 1
@@ -218,7 +240,7 @@ class Replica:
             return False
         while self.history.origins[worker].count > count:
             content, payload = self.history.remove_latest(worker)
-            self.common.add(self._piece_of(content), self.decode(content, payload), sign=-1)
+            self.common.apply(self._piece_of(content), [Term(self.decode(content, payload), -1)])
             self.context.keep_alive()
         self.version += 1
         origin = self.history.origins[worker]
@@ -231,23 +253,37 @@ class Replica:
     def load_common_model(self) -> None:
         """Replace this worker's parameters by the common model."""
         self.own.clear()
-        for piece, chunks in enumerate(self.common.chunks):
-            self.context.keep_alive()
-            self.slots.assign(chunks, self.common.values(piece))
+        self.common.load()
         self.start_again()
+
+    def measure_all(self, then: Callable[[Changes], None]) -> None:
+        """Have the store measure the unsent changes of each piece."""
+        request = Request(0, 0.0, 0, Code.NONE, SAMPLE)
+        for piece in range(len(self.common.spans)):
+            self.coder.measure(piece, request, then)
 
     def reset_outlier_baseline(self) -> None:
         """Make the current difference to the common model the baseline for outlier detection."""
         self.start_again()
-        for piece in range(len(self.common.spans)):
-            self.context.keep_alive()
-            self.screen.note_unsent(piece, self.own.unsent(piece).values)
+        version = self.version
+
+        def note(changes: Changes) -> None:
+            if version == self.version:
+                self.screen.note_unsent(changes.piece, changes.found.sample, changes.norm)
+
+        self.measure_all(note)
 
     def start_again(self) -> None:
         """Reset the baseline for outlier detection to the current step."""
-        chunks = range(self.common.chunks[-1].stop)
-        self.screen.start_again(self.context.handover.steps_in(chunks, self.context.clock.steps))
+        self.screen.start_again(self.context.clock.steps)
         self.version += 1
+
+    @property
+    def is_backlogged(self) -> bool:
+        """Whether further updates have to wait, because the script has made no step for long."""
+        while self._backlog and self._backlog[0][0] <= self.context.jobs.done:
+            self._backlog_bytes -= self._backlog.popleft()[1]
+        return self._backlog_bytes > self.history.room
 
     def apply(self, entry: StoredUpdate, update: Vector, own_weight: float | None = None) -> None:
         """Add an update to the common model and to this worker's own parameters.
@@ -259,44 +295,34 @@ class Replica:
         self.history.append(entry)
         self.breaks.on_update()
         self._observe(entry, piece, update)
-        stays = self.is_recovering or self.screen.holds
-        if own_weight is None and not (stays or piece in self.own.aside):
-            self._receive(piece, update)
-            return
-        self.common.add(piece, update)
-        factor = 1.0 if own_weight is None else 1 - 1 / own_weight
-        if stays:
-            return
-        if piece in self.own.aside:
-            offset = self.own.aside[piece].offset
-            look_ahead = self.own.aside[piece].look_ahead
-            update.add_to(offset, -look_ahead * UNIT)
-            self.common.add_to_parameters(piece, update, (factor + look_ahead) * UNIT)
-        elif not self._hold(entry, update, factor):
-            self.common.add_to_parameters(piece, update, factor * UNIT)
-
-    def _receive(self, piece: int, update: Vector) -> None:
-        """Apply a peer's update, and give up the held one whose place it takes."""
-        held = self.own.take_replaced(piece, self.context.now_s)
-        vector, factor = (held.vector, held.factor) if held else (update, 0.0)
-        self.common.receive(piece, update, vector, factor * UNIT)
+        if self.is_recovering or self.screen.holds:
+            self.common.apply(piece, [Term(update, 1)])
+        elif own_weight is not None:
+            factor = 1 - 1 / own_weight
+            if self._hold(entry, update, factor):
+                self.own.apply(piece, [Term(update, 1)])
+            else:
+                self.common.apply(piece, [Term(update, 1, factor * UNIT, UNIT / own_weight)])
+        elif replaced := self.own.take_replaced(piece, self.context.now_s):
+            self.own.apply(piece, [Term(update, 1, UNIT), replaced.term])
+        else:
+            self.common.apply(piece, [Term(update, 1, UNIT)])
+        if entry.content.origin != self.context.me:
+            self._backlog.append((self.context.jobs.count, entry.payload.nbytes + OVERHEAD))
+            self._backlog_bytes += self._backlog[-1][1]
 
     def _observe(self, entry: StoredUpdate, piece: int, update: Vector) -> None:
         """Show an update to the ledger, and to what estimates the step size."""
         content = entry.content
         check = self.history.origins[content.origin].check
-        instrument = self.context.instrument
         span = self.common.spans[piece]
-        if not isinstance(update, SparseVector):
-            instrument.on_dense_update(content, check, self.common.chunks[piece], update, UNIT)
-            stride = sample_stride(self.slots.values)
-            first = -span.start % stride
-            positions: Array | range = range(span.start + first, span.stop, stride)
-            values = update.sample(first, stride, UNIT)
-        else:
+        if isinstance(update, SparseVector):
             positions = update.positions + span.start
-            values = np.multiply(update.integers, UNIT, dtype=self.slots.array.dtype)
-            instrument.on_update(content, check, positions, values)
+            values = UNIT * update.integers
+        else:
+            positions = self.step_size.positions_in(span)
+            values = UNIT * update.at(positions - span.start)
+        self.context.instrument.on_update(content, check, positions, values)
         if content.piece == piece:  # a collector's update has the changes of many workers
             self.step_size.on_update(content.origin, positions, values)
 
@@ -321,27 +347,20 @@ class Replica:
         self.own.held.append(HeldUpdate(entry, update, factor, *window_s, awaited))
         return True
 
-    def give_up_held(self, until_s: float = math.inf) -> None:
-        """Take the held updates that are overdue at `until_s` out of the parameters."""
-        while self.own.held and self.own.held_until_s <= until_s:
-            held = self.own.held.pop(0)
-            self.common.add_to_parameters(held.piece, held.vector, held.factor * UNIT)
-            self.context.keep_alive()
-
     # checkpoints
 
     def state(self) -> dict[str, Any]:
         """Return the state for a checkpoint. An unfinished model download is not saved."""
         return {
             "history": self.history.state() if self.complete else None,
-            "common": self.common.pieces if self.complete else [],
+            "common": self.common.read_now() if self.complete else [],
             "dense pieces": int(self.pieces),
             "forks": self.breaks.forks,
             "catches up": self.is_recovering,
             "usual": self.screen.usual,
             "ratio": self.step_size.ratio,
             "drifts": self.drift.is_wanted,
-            "aside": [[piece, *aside] for piece, aside in self.own.aside.items()],
+            "aside": self.context.jobs.result_of(jobs.ReadFeedback(self.common.number)),
             "proposed": [[piece, *vector] for piece, vector in self.own.proposed.items()],
             "held": [
                 [msgspec.to_builtins(each.entry.content), each.entry.payload, each.factor]
@@ -356,7 +375,6 @@ class Replica:
         self.screen.usual = state["usual"]
         self.step_size.ratio = state["ratio"]
         self.drift.is_wanted |= state["drifts"]
-        self.own.aside = {piece: ErrorFeedback(*fields) for piece, *fields in state["aside"]}
         self.own.proposed = {piece: (at, values) for piece, at, values in state["proposed"]}
         for piece, offset, values in state["sums"]:
             self.stripes.sums[Stripe(piece, offset)] = StripeSum(values.copy(), -math.inf)
@@ -365,6 +383,12 @@ class Replica:
             self.own.held.append(HeldUpdate(entry, self.decode(*entry), factor))
         if state["history"] is not None:
             self.history = UpdateHistory.restored(state["history"], self.history.room)
-            self.common.set_pieces(list(state["common"]))
+            self.common.restore(state["common"])
+            for piece, *fields in state["aside"]:
+                self.context.jobs.add(jobs.WriteFeedback(self.common.number, piece, fields))
+            for piece in {*self.own.proposed, *(each.piece for each in self.own.held)}:
+                self.own.apply(piece)
             self.complete = True
             self.reset_outlier_baseline()
+        else:
+            self.own.clear()

@@ -34,10 +34,9 @@ class UpdateScale:
         statuses = [other.status for other in self._replica.peers_not_dead]
         return [self.weight, *(each.weight for each in statuses if each is not None)]
 
-    def next_factor(self, round_s: float, is_ending: bool) -> float:
-        """Return the factor of the changes that were measured last; 0 to send none of them."""
+    def next_factor(self, round_s: float, is_ending: bool, is_written: bool) -> float:
+        """Return the factor of a piece's changes; 0 to send none of them."""
         replica = self._replica
-        is_written = replica.screen.report.written
         self._has_script_written |= is_written
         if not is_ending and self._is_straggler():
             self._has_straggled = True
@@ -104,7 +103,7 @@ class UpdateScale:
         steps_s = [each.step_s for each in reports if each.step_s] or [round_s]
         if self._progress.training.site:  # all have the pace of the slowest
             steps_s = [max(steps_s)]
-        steps = max(planned_steps, self._context.handover.lag)
+        steps = max(planned_steps, self._context.jobs.lag)
         return (steps * max(steps_s) + way_s) / min(steps_s)
 
     def watch_drift(self, round: SendRound, round_s: float, planned_steps: int) -> None:

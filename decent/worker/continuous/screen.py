@@ -20,8 +20,7 @@ from enum import Enum, auto
 import numpy as np
 from msgspec.structs import replace
 
-from decent.worker.codes.dense import Changes
-from decent.worker.codes.vectors import FullVector
+from decent.worker.codes.coder import Changes
 from decent.worker.means.changes import FEW_STEPS, SLIGHT
 from decent.worker.means.screening import FAR, LAG, find_excluded_from_mean, has_replaced_values
 from decent.worker.slots import Array
@@ -100,18 +99,17 @@ class OutlierScreen:
         `planned` were expected since the last look. `written` says whether the script has written
         to the piece apart from optimizer steps.
         """
-        difference = changes.values
         norm = changes.common_norm
         unsent = self._unsent[piece]
-        sample = difference[:: _stride(difference.size)]
-        estimate = _norm(sample - unsent.sample) * math.sqrt(difference.size / sample.size)
-        distance = max(estimate, (changes.norm or _norm(difference)) - unsent.norm)
+        sample = changes.found.sample
+        estimate = _norm(sample - unsent.sample) * math.sqrt(changes.size / sample.size)
+        distance = max(estimate, changes.norm - unsent.norm)
         steps = max(1, step - unsent.step)
         # A script's write counts as one jump, unless this change has all the steps of a hold.
         is_gradual = not written or unsent.step < self._released_at
         size = 0.0
-        if distance > ROUNDING * norm:  # else the latest steps have not reached the communicator
-            size = self.scale * distance / math.sqrt(difference.size * steps)
+        if distance > ROUNDING * norm:  # else no step has changed this piece
+            size = self.scale * distance / math.sqrt(changes.size * steps)
             unsent.step = step
         lateness = max(1.0, steps / planned) if is_gradual else 1.0
         self._full_size = size
@@ -129,19 +127,10 @@ class OutlierScreen:
         me = self.report.worker
         self.report = Report(me, step, size, usual, degree, written, held_at=self._held_at)
 
-    def note_unsent(self, piece: int, difference: Array) -> None:
-        """Remember a piece's unsent changes, as the baseline for the next measurement."""
+    def note_unsent(self, piece: int, sample: Array, norm: float) -> None:
+        """Remember a `sample` and the `norm` of a piece's unsent changes, to compare with later."""
         unsent = self._unsent[piece]
-        unsent.sample = difference[:: _stride(difference.size)].copy()
-        unsent.norm = _norm(difference)
-
-    def note_dense_error(
-        self, piece: int, difference: Array, sent: FullVector, unit: float, norm: float
-    ) -> None:
-        """Do as `note_unsent` for difference − unit·sent, which has this `norm`."""
-        stride = _stride(difference.size)
-        unsent = self._unsent[piece]
-        unsent.sample = difference[::stride] - sent.sample(0, stride, unit)
+        unsent.sample = sample
         unsent.norm = norm
 
     def decide(self, step: int, statuses: Sequence[Status]) -> OutlierDecision:
@@ -213,9 +202,5 @@ def _backdate_held_report(report: Report) -> Report:
     return report
 
 
-def _stride(size: int) -> int:
-    return (size // SAMPLE) | 1  # odd, so that it does not stay in one column
-
-
 def _norm(values: Array) -> float:
-    return math.sqrt(float(np.dot(values, values)))
+    return math.sqrt(np.square(values, dtype=np.float64).sum())

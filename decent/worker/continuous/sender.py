@@ -2,7 +2,10 @@
 
 A *round* goes through the pieces of the model once, and sends one update for each. It begins after
 a local step, and is planned to take as long as a step. If steps are too short for that, or the
-model is too large, or a GPU copies its values only every few steps, a round takes several steps.
+model is too large, a round takes several steps.
+
+The store encodes a piece when the running step ends. So the sender asks for the pieces that are due
+within a step, and checks and sends each when its result has come.
 
 After the last step, further rounds send what is left, for a limited time. A *flush* does the same
 after any step. If much is still unsent then, the workers take a mean of their models.
@@ -10,14 +13,15 @@ after any step. If much is still unsent then, the workers take a mean of their m
 
 import math
 from dataclasses import dataclass
+from functools import partial
 from itertools import filterfalse
 from statistics import median
 
 from msgspec.structs import replace
 
 from decent.worker.codes import sparse
-from decent.worker.codes.common import LARGEST
-from decent.worker.codes.dense import Changes
+from decent.worker.codes.coder import Changes, Request, Unsuited
+from decent.worker.codes.vectors import LARGEST, UNIT, Coded
 from decent.worker.continuous import drift
 from decent.worker.continuous.budget import MOST_BITS, SendBudget
 from decent.worker.continuous.outbox import GRACE_S, Outbox, SendRound
@@ -25,14 +29,11 @@ from decent.worker.continuous.replica import Replica
 from decent.worker.continuous.scaling import UpdateScale
 from decent.worker.continuous.screen import ROUNDING, OutlierDecision
 from decent.worker.continuous.stripes import ENOUGH_SHARE, LEAST_COLLECTORS
+from decent.worker.jobs import Code, SetAside
 from decent.worker.means.screening import LAG
 from decent.worker.progress import ProgressTracker
-from decent.worker.slots import Array
 from decent.worker.step_wait import StepWait
 from decent.worker.wire import messages as m
-
-ARRIVAL_S = 0.004
-"""the time between two looks at whether the values of a piece have arrived from a GPU"""
 
 END_SHARE = 0.01
 """the fraction of the training's time that may be spent on what is left afterwards"""
@@ -165,7 +166,7 @@ class Sender:
         self._progress = progress
         self._wait = wait
         self._budget = SendBudget(replica, lambda: self.rest.is_ending or self.rest.is_flushing)
-        self._outbox = Outbox(replica, self._budget, wait)
+        self.outbox = Outbox(replica, self._budget, wait)
         self._round: SendRound | None = None
         self._planned_steps = 1  # of the latest round
         self._was_timed = False  # whether the time of a step was known when that was planned
@@ -173,7 +174,10 @@ class Sender:
         self._traced_step = -math.inf
         self._sends_sum = False  # in the latest turn
         self._waits = False  # for the guard of the state
-        self._difference: tuple[Changes, int] | None = None  # of the next piece; replica's version
+        self._work_free_s = -math.inf  # when the store has time again
+        self._asked_s = 0.0  # the links' time for the pieces whose results are to come
+        self._asked_at_s = -math.inf  # when the first of those was asked for
+        self._written = set[int]()  # pieces to which the script has written, until they are judged
 
     @property
     def effective_weight(self) -> float:
@@ -188,8 +192,12 @@ class Sender:
         self.rest.stage = m.Stage.ENDING if sends_rest else m.Stage.SENT
         if not (sends_rest or self.rest.is_dropped):  # the merge takes all that is left
             self._context.stats.unsent_share = 0.0
+        self.abandon_round()
+
+    def abandon_round(self) -> None:
+        """Ignore the pieces that the store was asked for."""
         self._round = None
-        self._difference = None
+        self._asked_s = 0.0
 
     def flush(self, within_s: float) -> None:
         """Start to send all unsent changes, for at most this time or until the next step."""
@@ -200,39 +208,57 @@ class Sender:
     def hurry(self) -> None:
         """Send the latest step at once and at full speed, because workers wait for it."""
         self.next_step = self._context.clock.steps
-        self._outbox.is_paced = False
-        self._outbox.free_s = -math.inf
+        self.outbox.is_paced = False
+        self.outbox.free_s = -math.inf
+        self._work_free_s = -math.inf
 
     @property
     def is_hurrying(self) -> bool:
-        return not self._outbox.is_paced
+        return not self.outbox.is_paced
 
     @property
     def _has_work(self) -> bool:
         is_due = self._context.clock.steps >= self.next_step
+        is_due &= self.is_hurrying or not (self._wait.awaited and self._context.jobs.lag)
         return bool(self._round or self.rest.is_ending or self.rest.is_flushing or is_due)
+
+    @property
+    def _free_s(self) -> float:
+        return max(self.outbox.free_s, self._work_free_s)
+
+    @property
+    def _piece_due_s(self) -> float:
+        """The time at which to ask the store for the next piece."""
+        round = self._round
+        if not self._has_work or (round and round.asked == len(self._replica.common.spans)):
+            return math.inf
+        if round is None or round.asked == round.done:
+            return self._free_s - self._context.lead_s
+        if self.is_hurrying or round.seconds <= self._context.lead_s:
+            return -math.inf
+        return max(self._free_s, self._asked_at_s) + self._asked_s - self._context.lead_s
+
+    @property
+    def _sum_due_s(self) -> float:
+        return max(self.outbox.free_s, self.rest.sum_due_s)
 
     def next_s(self) -> float:
         replica = self._replica
-        if self._difference is not None and not self._waits:
-            return -math.inf
         if self._waits or self.rest.is_sent or not replica.can_send or replica.screen.holds:
             return math.inf
-        next_s = max(self._outbox.free_s, -math.inf if self._has_work else self.rest.sum_due_s)
+        next_s = min(self._piece_due_s, self._sum_due_s)
         is_later = next_s > self._context.now_s  # then all peers need not be looked at yet
         return next_s if is_later or self._peers_keep_up() else math.inf
 
     def poll(self) -> None:
         now_s = self._context.now_s
-        if self._difference is None and self.next_s() <= now_s:
+        if self.next_s() <= now_s:
             self._waits = True
             # Sums and pieces take turns, so that neither can keep the other from the link.
-            is_turn_of_piece = self._sends_sum and self._has_work
-            self._sends_sum = self.rest.sum_due_s <= now_s and not is_turn_of_piece
-            action = self._send_sum if self._sends_sum else self._measure_next_piece
+            is_turn_of_piece = self._sends_sum and self._piece_due_s <= now_s
+            self._sends_sum = self._sum_due_s <= now_s and not is_turn_of_piece
+            action = self._send_sum if self._sends_sum else self._ask_for_due_pieces
             self._context.deferred.run("difference", action, now_s)
-        if self._difference is not None and not self._waits:
-            self._encode_update(*self._difference)
 
     def _peers_keep_up(self) -> bool:
         """Return whether all live peers have sent a status, and none lags far behind in updates."""
@@ -252,81 +278,142 @@ class Sender:
                     return False
                 if any(map(int.__gt__, status.forgotten, counts)):
                     return False  # this worker's model may be outdated
-                sent_s = self._outbox.sent_s.get((status.root, status.counts[me] + 1), math.inf)
+                sent_s = self.outbox.sent_s.get((status.root, status.counts[me] + 1), math.inf)
                 overdue_s = sent_s + 2 * (self.round_s + other.round_trip_s) + GRACE_S
                 # A status that has waited in the peer's uplink does not show that the peer is late.
                 if status.counts[me] < count and other.status_s > overdue_s:
                     return False
         return True
 
-    # one piece: look at it, encode it, send it
+    # one piece: have it encoded, judge it, send it
 
-    def _measure_next_piece(self) -> None:
+    def _ask_for_due_pieces(self) -> None:
         self._waits = False
         replica = self._replica
         if self.rest.is_sent or not replica.can_send:
             return
-        if self._round is None or self._round.piece >= len(replica.common.spans):
-            self._round = self._begin_round()  # a model that was read may have fewer pieces
+        if self._round is None or self._round.asked >= len(replica.common.spans):
+            self.abandon_round()  # a model that was read may have fewer pieces
+            self._round = self._begin_round()
         round = self._round
-        chunks = replica.common.chunks[round.piece]
-        if self._context.handover.is_under_way(chunks, round.steps) and not self.rest.is_ending:
-            self._outbox.free_s = self._context.now_s + ARRIVAL_S
-            round.began_s += ARRIVAL_S
-            return
-        self._ask_for_next_pieces(round)
-        changes = self._measure_unsent_changes(round.piece)
-        if changes is None:
-            return
-        round.norm += changes.common_norm**2
-        if self._passes_outlier_check():
-            self._difference = changes, replica.version
+        while True:
+            piece = round.asked
+            if round.done == piece:
+                self._asked_at_s = self._context.now_s
+            round.asked += 1
+            self._asked_s += self._seconds_for(round, piece)
+            self._measure(round, piece, self._request_for(round, piece))
+            is_answered = self._round is not round or round.done == round.asked
+            if is_answered or self._piece_due_s > self._context.now_s:
+                return
 
-    def _ask_for_next_pieces(self, round: SendRound) -> None:
-        """In a round of several steps, have each piece copied shortly before it is sent."""
-        handover = self._context.handover
-        step_s = self._context.clock.step_s
-        if round.seconds > step_s * handover.interval:
-            pieces = self._replica.common.chunks
-            count = math.ceil(len(pieces) * handover.lag * step_s / round.seconds)
-            coming = pieces[round.piece + 1 : round.piece + 1 + count]
-            if coming:
-                handover.ask_for(range(coming[0].start, coming[-1].stop))
+    def _seconds_for(self, round: SendRound, piece: int) -> float:
+        return round.seconds * self._replica.common.size(piece) / self._replica.slots.values
 
-    def _measure_unsent_changes(self, piece: int) -> Changes | None:
-        """Record the size of a model piece's unsent changes, for outlier detection.
-
-        Return the changes. If training has diverged, stop this worker and return None.
-        """
+    def _request_for(self, round: SendRound, piece: int) -> Request:
         replica = self._replica
-        if self.rest.is_ending:
-            replica.own.set_aside(piece, None)
-        changes = replica.own.unsent(piece)
-        if changes.reach(LARGEST * 2**16):
+        sends_sums = self.rest.sum_due_s < math.inf
+        request = self.outbox.request_for(round, replica.common.size(piece), sends_sums)
+        if not replica.drift.is_corrected or self.rest.is_ending:
+            return request
+        is_late = self._context.jobs.lag and not self.is_hurrying
+        look_ahead = drift.LOOK_AHEAD if is_late else 0.0
+        return request._replace(set_aside=SetAside(look_ahead, self._progress.pace))
+
+    def _measure(
+        self, round: SendRound, piece: int, request: Request, code: Code | None = None
+    ) -> None:
+        then = partial(self._on_measured, round, self._replica.version)
+        self._replica.coder.measure(piece, request, then, code)
+
+    def _on_measured(self, round: SendRound, version: int, changes: Changes) -> None:
+        replica = self._replica
+        piece = changes.piece
+        if self._round is not round:
+            return
+        if version != replica.version or not replica.can_send:
+            self.abandon_round()
+            self.next_step = self._context.clock.steps
+            return
+        if not piece:
+            round.steps = max(round.steps, changes.step)
+        weight = self.scale.next_factor(self.round_s, self.rest.is_ending, self._is_written(piece))
+        coded = None
+        if weight and not (changes.has_diverged or round.collectors):
+            try:
+                coded = replica.coder.encode(changes, UNIT / weight)
+            except Unsuited as unsuited:
+                self._measure(round, piece, changes.request, unsuited.next_code)
+                return
+        if not (self._show_to_screen(changes) and self._passes_outlier_check()):
+            return
+        if changes.has_diverged:
             self._context.fail_diverged()
-            return None
-        context = self._context
-        chunks = replica.common.chunks[piece]
-        step = context.handover.steps_in(chunks, context.clock.steps)
-        written = context.take_written(chunks)
-        replica.screen.measure(piece, changes, step, written, self._planned_steps)
-        return changes
+            return
+        replica.own.subtract_proposed(piece)
+        if weight and round.collectors:
+            coded = self.outbox.propose(round, changes, weight)
+        elif coded is not None:
+            self.outbox.send(round, changes, coded, weight)
+        self._count_piece(round, changes, coded, weight)
+
+    def _count_piece(
+        self, round: SendRound, changes: Changes, coded: Coded | None, weight: float
+    ) -> None:
+        """Note what a piece's update has left unsent, and end the round after its last piece."""
+        replica = self._replica
+        sample = changes.found.sample
+        if coded is not None:
+            sample = sample - UNIT / weight * coded.vector.at(changes.positions)
+            round.found += changes.norm**2
+            self._context.stats.values_sent += changes.size
+        left = changes.share_left(coded) * changes.norm**2
+        replica.screen.note_unsent(changes.piece, sample, math.sqrt(left))
+        round.left += left
+        round.norm += changes.common_norm**2
+        round.done += 1
+        self._asked_s -= self._seconds_for(round, changes.piece)
+        if coded and changes.job.code is not Code.LARGEST and not self.is_hurrying:
+            done = replica.common.spans[changes.piece].stop / replica.slots.values
+            work_s = done * self._budget.work_s(round.factor_bits)
+            self._work_free_s = max(self._work_free_s, round.began_s + work_s)
+        if round.done == len(replica.common.spans):
+            self._end_round(round)
+
+    def _is_written(self, piece: int) -> bool:
+        if self._context.take_written(self._replica.common.chunks[piece]):
+            self._written.add(piece)
+        return piece in self._written
+
+    def _show_to_screen(self, changes: Changes) -> bool:
+        """Record the size of a piece's changes. Stop this worker if they are beyond all bounds."""
+        if not changes.norm < LARGEST * 2**16:
+            self._context.fail_diverged()
+            return False
+        piece = changes.piece
+        is_written = self._is_written(piece)
+        self._written.discard(piece)
+        self._replica.screen.measure(piece, changes, changes.step, is_written, self._planned_steps)
+        return True
 
     def report_unsent_changes(self) -> m.Report:
         """Measure each piece's unsent changes, and return the outlier report of the largest."""
         screen = self._replica.screen
         reports = [screen.report] if screen.holds else []
-        for piece in range(len(self._replica.common.spans)):
-            self._context.keep_alive()
-            self._measure_unsent_changes(piece)
+
+        def report(changes: Changes) -> None:
+            self._show_to_screen(changes)
             reports.append(screen.report)
+
+        self._replica.measure_all(report)
+        self._context.jobs.finish()
         largest = max(reports, key=lambda each: (each.degree, each.change))
         return replace(largest, step=self._context.clock.steps)
 
     def _passes_outlier_check(self) -> bool:
         replica = self._replica
         context = self._context
-        steps = context.clock.steps
+        steps = max(context.clock.steps, replica.screen.report.step)
         statuses = [other.status for other in replica.peers_not_dead if other.status is not None]
         decision = replica.screen.decide(steps, [*filter(self._is_witness, statuses)])
         for worker in replica.screen.suspect:
@@ -337,7 +424,7 @@ class Sender:
         elif decision is OutlierDecision.REPLACE:
             replica.begin_history(replica.history.generation + 1)
         if decision is not OutlierDecision.SEND:
-            self._round = None
+            self.abandon_round()
             self.next_step = steps + 1
         return decision is OutlierDecision.SEND
 
@@ -361,56 +448,6 @@ class Sender:
                 return False
         return bool(status.root)
 
-    def _encode_update(self, changes: Changes, version: int) -> None:
-        """Encode a piece's changes without the lock, and then send them with it."""
-        difference = changes.values
-        self._difference = None
-        round = self._round
-        if round is None or version != self._replica.version:
-            return
-        if changes.reach(LARGEST):
-            self._context.fail_diverged()
-            return
-        replica = self._replica
-        weight = self.scale.next_factor(self.round_s, self.rest.is_ending)
-        report = replica.screen.report
-        aside = None
-        cut: Array | float = 0.0
-        if replica.drift.is_corrected and weight and not (report.written or self.rest.is_ending):
-            before = replica.own.aside.get(round.piece)
-            lag = 0 if self.is_hurrying else self._context.handover.lag
-            pace = self._progress.pace
-            aside, cut = drift.next_error_feedback(before, difference, report.step, lag, pace)
-            changes = Changes.of(difference, changes.common_norm, changes.has_zeros)
-        send_dense = self._outbox.encode_dense(round, changes, weight) if weight else None
-        send_sparse = None
-        if weight and send_dense is None:
-            sends_sums = self.rest.sum_due_s < math.inf
-            send_sparse = self._outbox.encode_sparse(round, difference, weight, sends_sums)
-
-        def send() -> None:
-            self._waits = False
-            if self._round is not round or version != self._replica.version:
-                return
-            replica.own.subtract_proposed(round.piece)
-            replica.own.set_aside(round.piece, aside, cut)
-            if send_sparse is not None:
-                send_sparse()
-            if send_dense is not None:
-                send_dense()
-            else:
-                replica.screen.note_unsent(round.piece, difference)
-                round.left += float(difference @ difference)
-            if send_sparse or send_dense:
-                round.found += changes.norm**2
-                self._context.stats.values_sent += difference.size
-            round.piece += 1
-            if round.piece == len(self._replica.common.spans):
-                self._end_round(round)
-
-        self._waits = True
-        self._context.deferred.run("update", send, self._context.now_s)
-
     # collectors (see `stripes`)
 
     @property
@@ -429,7 +466,7 @@ class Sender:
         peers = [each.src for each in self._replica.statuses(same_root=True) if each.collects]
         rate = self._budget.bytes_per_second(round_s)
         size = self._replica.common.size(0)
-        share = self._outbox.broadcast_share(rate, round_s, size, self.rest.sum_due_s < math.inf)
+        share = self.outbox.broadcast_share(rate, round_s, size, self.rest.sum_due_s < math.inf)
         if share >= ENOUGH_SHARE or 1 + len(peers) < LEAST_COLLECTORS:
             return []
         return sorted([self._context.me, *peers])
@@ -441,7 +478,7 @@ class Sender:
         if self.rest.is_sent or not replica.can_send or self.rest.sum_due_s == math.inf:
             return
         rounds_s = [self.round_s, *(each.round_s for each in replica.statuses())]
-        self._outbox.send_sum(max(median(rounds_s), self._budget.fastest_round_s))
+        self.outbox.send_sum(max(median(rounds_s), self._budget.fastest_round_s))
 
     # rounds
 
@@ -450,7 +487,7 @@ class Sender:
         least_s = self._budget.least_round_s
         step_s = context.clock.step_s or least_s
         # The time of a step is wrong for a while after a worker has jumped to the others' step.
-        steps = max(math.ceil(least_s / step_s), context.handover.interval)
+        steps = math.ceil(least_s / step_s)
         steps = 1 if self.is_hurrying else min(steps, 2 * self._planned_steps)
         self._planned_steps = steps
         seconds = max(least_s, steps * step_s)
@@ -470,7 +507,7 @@ class Sender:
         if self.rest.is_flushing and not self.rest.is_ending:
             seconds = min(seconds, max(least_s, self._budget.sparse_model_s))
         if self.is_hurrying:
-            bits = self._outbox.hurried_bits if self._replica.has_dense_code else 0
+            bits = self.outbox.hurried_bits if self._replica.has_dense_code else 0
             return SendRound(context.clock.steps, seconds, context.now_s, length, [], bits)
         collectors = self._choose_collectors(seconds)
         round = SendRound(context.clock.steps, seconds, context.now_s, length, collectors)
@@ -480,13 +517,12 @@ class Sender:
 
     def _choose_code(self, round: SendRound, step_s: float) -> None:
         """Turn a round that was planned for the sparse code into one in factors or in signs."""
-        least_s = self._context.handover.interval * step_s
         sparse_s = max(self.round_s, self._budget.least_round_s)
         # The correction of drift, and the step size of sites, are made for the other codes.
         may_factor = not (self._progress.data_differ or self._context.limits.sites)
-        if may_factor and (plan := self._budget.plan_factors(least_s, self._bit_transfer_s())):
+        if may_factor and (plan := self._budget.plan_factors(step_s, self._bit_transfer_s())):
             round.factor_bits = plan.bits
-        elif plan := self._budget.plan_dense(least_s, sparse_s):
+        elif plan := self._budget.plan_dense(step_s, sparse_s):
             round.bits = int(plan.bits)
         else:
             return
@@ -505,12 +541,12 @@ class Sender:
     def _end_round(self, round: SendRound) -> None:
         context = self._context
         stats = context.stats
-        self._round = None
+        self.abandon_round()
         if self.is_hurrying and round.steps == context.clock.steps:
-            self._outbox.is_paced = True
+            self.outbox.is_paced = True
             self._wait.tell()
             if 2 * len(self._wait.awaited) >= len(self._replica.live_peers):
-                self._replica.give_up_held()  # their updates take its place during the wait
+                self._replica.own.give_up_held()  # their updates take its place during the wait
         is_all_sent = round.left <= ROUNDING**2 * round.norm or not self.scale.weight
         self.scale.fork_left *= min(1.0, round.left / round.found) if round.found else 0.0
         if not self.rest.is_dropped:
@@ -519,11 +555,12 @@ class Sender:
             if round.found and not is_all_sent:  # else more time would not help
                 stats.unsent_share = round.left / (round.left + stats.sent_squared)
         is_all_sent &= self.rest.sum_due_s == math.inf
-        self.rest.on_round_ended(round, is_all_sent, self._outbox.free_s)
+        self.rest.on_round_ended(round, is_all_sent, self._free_s)
         if self.rest.last_round_s is not None:
-            self._outbox.free_s = max(self._outbox.free_s, context.now_s + round.seconds / 8)
+            self._work_free_s = max(self._free_s, context.now_s + round.seconds / 8)
         is_sparse = not (round.bits or round.factor_bits)
-        self._budget.on_round(round.seconds, context.now_s - round.began_s if is_sparse else 0.0)
+        took_s = context.now_s - round.began_s - context.lead_s
+        self._budget.on_round(round.seconds, took_s if is_sparse else 0.0)
         stats.dense_rounds += bool(round.bits)
         stats.last_distance = math.sqrt(round.left)
         among = [status.src for status in self._replica.statuses(same_root=True)]

@@ -21,6 +21,7 @@ import math
 
 import numpy as np
 
+from decent.worker.codes.vectors import sample_stride
 from decent.worker.continuous.drift import OPPOSITION_MEMORY
 from decent.worker.slots import Array
 
@@ -56,11 +57,6 @@ def warmup_progress(step: int, planned: int) -> float:
     return min(1.0, step / (WARM_SHARE * planned or WARM_STEPS))
 
 
-def sample_stride(values: int) -> int:
-    """Return the distance between the parameters that `StepSize` samples."""
-    return (values // SAMPLE) | 1  # odd, so that it does not stay in one column
-
-
 class StepSize:
     """Adapts the factors for the learning rate (`lr_factor`, f) and for updates (`gain`, g).
 
@@ -75,17 +71,17 @@ class StepSize:
         """how far the latest updates undo each other (see `drift`)"""
         self.lr_factor = 1.0
         self.gain = 1.0
-        self._stride = sample_stride(values)
+        self._stride = sample_stride(values, SAMPLE)
         self._recent = np.zeros((workers, -(-values // self._stride)), np.float32)  # samples of u_j
         self._older: Array | float = 0.0  # what sums with `OPPOSITION_MEMORY` have beyond those
 
-    def on_update(self, origin: int, positions: Array | range, values: Array) -> None:
-        """Add an update of the worker `origin`. A range has only the sampled positions."""
+    def positions_in(self, span: slice) -> Array:
+        """Return the positions in a `span` of the model that are sampled."""
+        return np.arange(span.start - span.start % -self._stride, span.stop, self._stride)
+
+    def on_update(self, origin: int, positions: Array, values: Array) -> None:
+        """Add an update of the worker `origin`, which has `values` at these `positions`."""
         if not self.power:
-            return
-        if isinstance(positions, range):
-            first = positions.start // self._stride
-            self._recent[origin, first : first + len(values)] += values
             return
         places = positions // self._stride  # NumPy divides much faster than it takes remainders
         sampled = np.flatnonzero(places * self._stride == positions)

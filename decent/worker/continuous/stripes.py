@@ -21,8 +21,8 @@ import numpy as np
 
 from decent.errors import ProtocolError
 from decent.worker.codes import sparse
-from decent.worker.codes.common import UNIT, CommonModel
-from decent.worker.codes.vectors import SparseVector
+from decent.worker.codes.common import CommonModel
+from decent.worker.codes.vectors import UNIT, SparseVector
 from decent.worker.slots import Array
 from decent.worker.wire.messages import Layer
 

@@ -5,6 +5,8 @@ the updates that follow the snapshot, and *adds* each run when it arrives. So no
 however long the transfer takes.
 """
 
+from functools import partial
+
 import numpy as np
 
 from decent.worker.codes.common import CommonModel
@@ -33,7 +35,7 @@ class ModelSnapshot:
 
     def __init__(self, common: CommonModel, history: UpdateHistory, runs: list[Run]) -> None:
         self.mark = history.model_version
-        self._pieces = common.snapshot()
+        self._pieces = common.read()
         self._runs = runs
 
     def can_recover_from(self, history: UpdateHistory) -> bool:
@@ -44,6 +46,9 @@ class ModelSnapshot:
     def answer(self, context: Context, read: m.Read) -> None:
         if read.chunk < len(self._runs):
             piece, run = self._runs[read.chunk]
+            if piece >= len(self._pieces):  # the store has yet to deliver it
+                context.jobs.after(partial(self.answer, context, read))
+                return
             payload = self._pieces[piece][run].view(np.uint8)
             fields = {"chunk": read.chunk, "asked_s": read.asked_s, "mark": self.mark}
             context.send(read.src, m.Values, payload, **fields)
@@ -84,4 +89,4 @@ class ModelDownload:
         size = run.stop - run.start
         kind = {4 * size: np.int32, 8 * size: np.int64}.get(payload.nbytes)
         if kind is not None and self._stream.on_reply(values.chunk, values.asked_s) is not None:
-            common.add_at_offset(piece, run.start, payload.view(kind))
+            common.add_at_offset(piece, run.start, payload.view(kind).copy())

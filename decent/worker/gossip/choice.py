@@ -40,15 +40,18 @@ class LinkMeter:
         self._idle_steps.append(steps - self._latest[1])
 
     def on_exchange(
-        self, context: Context, nbytes: float, share: float, took_s: float | None
+        self, steps: int, at_s: float, nbytes: float, share: float, took_s: float | None
     ) -> None:
-        """Note an exchange of this `share` of the model. It `took_s` longer than a heartbeat."""
+        """Note an exchange of this `share` of the model, whose second half has arrived `at_s`.
+
+        It `took_s` longer than a heartbeat.
+        """
         if took_s is not None:
             kept = 1 - share / 2
             self._bytes = kept * self._bytes + nbytes
-            since_s = context.now_s - self._latest[0]  # less, if it has queued behind that one
+            since_s = at_s - self._latest[0]  # less, if it has queued behind that one
             self._seconds = kept * self._seconds + max(0.0, min(took_s, since_s))
-        self._latest = context.now_s, context.clock.steps
+        self._latest = max(at_s, self._latest[0]), steps
 
 
 def signs_s(context: Context, link: LinkMeter, values: int, edges: int) -> float:
@@ -65,6 +68,6 @@ def bits_on_edge(
         return FIRST_BITS
     in_signs_s = signs_s(context, link, values, edges)
     step_s = context.clock.step_s or 0.0
-    steps = max(edges * context.handover.interval, link.idle_steps)
+    steps = max(edges, link.idle_steps)
     least_s = max(steps * step_s, ROUND_TRIPS * round_trip_s)
-    return bits_of_factors(in_signs_s, least_s, limits.costs, edges * values / limits.effort)
+    return bits_of_factors(in_signs_s, least_s, limits.costs, edges * values / limits.job_share)

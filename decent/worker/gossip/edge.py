@@ -17,6 +17,7 @@ from z, it approaches them in the same way.
 """
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -25,16 +26,21 @@ import numpy as np
 
 from decent.compat.gossip import edge_in_pieces
 from decent.errors import ConfigError, ProtocolError
-from decent.worker.codes import dense, sparse
+from decent.worker.codes import sparse
 from decent.worker.codes.codecs import Codec
-from decent.worker.codes.coder import Coder
-from decent.worker.codes.common import LARGEST, UNIT
+from decent.worker.codes.coder import Changes, Coder, Request, Unsuited
 from decent.worker.codes.compressor import Compressed, describe_large_error
-from decent.worker.codes.dense import Changes
 from decent.worker.codes.tensors import Tensors
-from decent.worker.codes.vectors import Coded, SparseVector, Vector
-from decent.worker.contacts.history import SAMPLE
+from decent.worker.codes.vectors import (
+    LARGEST,
+    UNIT,
+    Coded,
+    SparseVector,
+    Vector,
+    sample_positions,
+)
 from decent.worker.context import Context
+from decent.worker.jobs import SAMPLED_PARAMETERS, Code, Term
 from decent.worker.slots import Array, Slots
 from decent.worker.wire import messages as m
 from decent.worker.wire.frames import largest_frame
@@ -46,13 +52,12 @@ RESOLUTION = 2 * UNIT
 SETTLED = 0.95
 """z has reached the models when an exchange leaves this share of the distance, or more"""
 SETTLED_IN_THIRDS = 0.6
-"""the same for the dense code, where an exchange leaves a third (see `_in_thirds`)"""
+"""the same for the dense code, where an exchange leaves a third (see `Code.THIRDS`)"""
 FAR = 3.0
 """After a break, z has to approach the models if it is so many times as far away as usual."""
-CHECKED = 64
-"""the approximate number of values of z that the ends compare in an exchange"""
 ERROR_WEIGHT = 0.25
 """of the latest exchange in the mean error of a user's compressor"""
+NO_PAYLOAD = np.zeros(1, np.uint8)
 
 
 class Half(NamedTuple):
@@ -61,6 +66,16 @@ class Half(NamedTuple):
     terms: m.Terms
     payload: Array
     vector: Vector
+
+
+class Draft(NamedTuple):
+    """A half that the peer has not seen, so it may still be dropped. It lacks its weight."""
+
+    half: Half
+    norm: float
+    """of x − z"""
+    distance: float | None
+    """the next `EdgePiece.distance`"""
 
 
 @dataclass
@@ -81,10 +96,7 @@ class EdgePiece:
 
 
 class EdgeModel:
-    """The vector z of one edge, and the arithmetic of its exchanges.
-
-    Call `encode` and `mix` only while holding the state's lock. One of the two ends `is_first`.
-    """
+    """The vector z of one edge, and the arithmetic of its exchanges. One end `is_first`."""
 
     def __init__(
         self, context: Context, slots: Slots, is_first: bool, codec: Codec, tensors: Tensors
@@ -93,7 +105,7 @@ class EdgeModel:
         self._is_first = is_first
         self._context = context
         self._slots = slots
-        self.coder = Coder(context, slots, tensors)
+        self.coder = Coder(context, slots, tensors, signs_for_factors=True)
         if self._own_code:  # which may need as many bytes as the values have
             self.z = self.coder.divide(slots.chunks, self._own_code.takes_tensors)
         else:
@@ -106,6 +118,7 @@ class EdgeModel:
         """Forget z and all exchanges."""
         self.generation = generation
         self.z.clear()
+        self.coder.forget_zeros()
         self.pieces = [EdgePiece(distance=math.inf) for _ in self.z.spans]
 
     def on_break(self) -> None:
@@ -123,105 +136,138 @@ class EdgeModel:
         state = self.pieces[piece]
         return state.distances / max(1, state.number) / math.sqrt(self.z.size(piece))
 
-    def checksum(self, piece: int) -> int:
-        """Return a checksum of z: of all values before the first exchange, later of a sample."""
-        values = self.z.pieces[piece]
-        if self.pieces[piece].number:
-            values = values[:: values.size // CHECKED | 1].astype(np.int64)
-        return m.checksum(values)
-
     def encode(
-        self, piece: int, weight: float, may_mix: bool = True, factor_bits: float = 0.0
-    ) -> Half | None:
-        """Return this end's half of the next exchange, or None if training has diverged.
+        self, piece: int, may_mix: bool, factor_bits: float, then: Callable[[Draft], None]
+    ) -> None:
+        """Have the store encode this end's half of the next exchange, and give it to `then`.
 
-        With `factor_bits`, it is to be in factors that take so many bits for each value.
+        With `factor_bits`, it is to be in factors that take so many bits for each value. `then` is
+        not called if a new generation has begun, or if training has diverged.
         """
         slots = self._slots
         if len(slots.array) > 1:
             for chunk in self.z.chunks[piece]:
                 slots.drift(chunk, self._context.time)
-        changes = self.z.changes(piece)
-        if changes.reach(LARGEST):
-            return None
         state = self.pieces[piece]
-        if state.is_after_break and changes.norm * state.number > FAR * state.distances:
-            state.distance = math.inf
-        state.is_after_break = False
-        if state.distance is not None:
-            changes, state.distance = self._approach(changes, state.distance)
-        mixes = may_mix and state.distance is None
-        if mixes:
-            state.distances += changes.norm
-        elif (state.number + piece) % 2 == self._is_first:  # it is the peer's turn
-            terms = m.Terms(0, 0.0, mixes, self.checksum(piece))
-            return Half(terms, np.zeros(1, np.uint8), _no_change())
-        else:
-            weight = 1.0
-        if mixes and self._own_code:
-            return self._own_half(piece, changes, weight, self._own_code)
-        coded = None
-        if mixes and factor_bits:
-            coded = self.coder.encode(piece, changes, factor_bits, RESOLUTION)
-        layers, payload, vector, left = coded or self._compress(piece, changes, 1 if mixes else 2)
-        return Half(m.Terms(layers, weight, mixes, self.checksum(piece), left), payload, vector)
 
-    def _own_half(
-        self, piece: int, changes: Changes, weight: float, code: Compressed
-    ) -> Half | None:
-        """Return a half in the user's code, or None if its values have diverged."""
-        payload = np.zeros(0, np.uint8)
-        if changes.norm:
-            payload = code.compress(changes.values, self.coder.blocks[piece])
-        if payload.nbytes > largest_frame(self._slots.chunk, self._slots.array.dtype):
+        def measure(may_settle: bool = True, code: Code | None = None) -> None:
+            request = self._request_for(state, may_mix, factor_bits)
+            self.coder.measure(piece, request, lambda changes: finish(changes, may_settle), code)
+
+        def finish(changes: Changes, may_settle: bool) -> None:
+            if self.pieces[piece] is not state:
+                return
+            if changes.has_diverged:
+                self._context.fail_diverged()
+                return
+            distance = state.distance and self._distance_of(changes)
+            if self._changes_stage(state, changes, distance, may_settle):
+                measure(may_settle=False)
+                return
+            try:
+                half = self._half_of(changes, mixes=may_mix and distance is None)
+            except Unsuited as unsuited:
+                measure(False, unsuited.next_code)
+            except ProtocolError:  # a user's compressor has returned huge values
+                self._context.fail_diverged()
+            else:
+                then(Draft(half, changes.norm, distance))
+
+        measure()
+
+    def _request_for(self, state: EdgePiece, may_mix: bool, factor_bits: float) -> Request:
+        mixes = may_mix and state.distance is None
+        code = None
+        if mixes and self._own_code:
+            code = Code.VALUES
+        elif state.distance is not None and self.coder.has_dense_code:
+            code = Code.THIRDS
+        bits = (self.coder.has_factors and factor_bits) or 1 if mixes else 2
+        share = sparse.density_for_bits(1 if mixes else 2)
+        limit = largest_frame(self._slots.chunk, self._slots.array.dtype)
+        return Request(bits, share, limit, code, sums_reference=not state.number)
+
+    def _distance_of(self, changes: Changes) -> float:
+        """Return how far z has yet to go. For thirds, the largest value of each group counts."""
+        if changes.job.code is Code.THIRDS:
+            return max(UNIT, 1.5 * float(np.linalg.norm(changes.found.arrays[0])))
+        return max(UNIT, changes.norm)
+
+    def _changes_stage(
+        self, state: EdgePiece, changes: Changes, distance: float | None, may_settle: bool
+    ) -> bool:
+        """Let z begin or cease to approach the models. Return whether it does either."""
+        is_after_break = state.is_after_break
+        state.is_after_break = False
+        is_far = is_after_break and changes.norm * state.number > FAR * state.distances
+        if is_far:
+            was_settled = state.distance is None
+            state.distance = math.inf
+            return was_settled
+        if distance is None or state.distance is None or not may_settle:
+            return False
+        settled = SETTLED_IN_THIRDS if self.coder.has_dense_code else SETTLED
+        if distance >= settled * state.distance:
+            state.distance = None
+        return state.distance is None
+
+    def _half_of(self, changes: Changes, mixes: bool) -> Half:
+        """Return the half for `changes`. Raises Unsuited if they need another code."""
+        piece = changes.piece
+        check = m.checksum(changes.found.integers.astype(np.int64))
+        is_turn = mixes or (self.pieces[piece].number + piece) % 2 != self._is_first
+        coded = None
+        if changes.job.code is Code.VALUES:
+            coded = self._in_own_code(changes)
+        elif is_turn:
+            coded = self.coder.encode(changes, RESOLUTION)
+        weight = float(is_turn)
+        if coded is None:
+            return Half(m.Terms(0, weight, mixes, check), NO_PAYLOAD, SparseVector.zeros())
+        terms = m.Terms(coded.layers, weight, mixes, check, changes.share_left(coded))
+        return Half(terms, coded.payload, coded.vector)
+
+    def _in_own_code(self, changes: Changes) -> Coded | None:
+        """Return `changes` in the user's code. Raises ProtocolError if that has huge values."""
+        code = self._own_code
+        assert code is not None
+        [values] = changes.found.arrays
+        blocks = self.coder.blocks[changes.piece]
+        payload = code.compress(values, blocks) if changes.norm else np.zeros(0, np.uint8)
+        if payload.nbytes > changes.request.limit:
             raise ConfigError(
                 f"the compressor {code.title} has made {payload.nbytes:,} bytes of "
-                f"{changes.values.size:,} values",
+                f"{values.size:,} values",
                 remedy="use at most two bits for each value"
                 if code.takes_tensors
                 else "use fewer bytes than the values have",
             )
-        terms = m.Terms(min(1, payload.size), weight, True, self.checksum(piece))
-        try:
-            half = self.decode(piece, terms, payload if payload.size else np.zeros(1, np.uint8))
-        except ProtocolError:
-            return None
-        assert isinstance(half.vector, SparseVector)
-        left = _share_left(changes, half.vector)
+        vector = SparseVector.zeros()
+        if payload.size:
+            vector = _in_integers(code.expand(payload, values.size, blocks))
+        sent = vector.integers * RESOLUTION
+        removed = float(sent @ (2 * values[vector.positions] - sent))
+        error = math.sqrt(max(0.0, 1 - removed / changes.norm**2)) if changes.norm else 0.0
         stats = self._context.stats
-        stats.compressor_error += ERROR_WEIGHT * (math.sqrt(left) - stats.compressor_error)
+        stats.compressor_error += ERROR_WEIGHT * (error - stats.compressor_error)
         self._context.why_diverging = describe_large_error(code.title, stats.compressor_error)
-        return half._replace(terms=msgspec.structs.replace(terms, left=min(1.0, left)))
+        return Coded(1, payload, vector, removed) if payload.size else None
 
-    def _approach(self, changes: Changes, before: float) -> tuple[Changes, float | None]:
-        """Return what to send while z approaches the model, and the new `EdgePiece.distance`."""
-        if not self.coder.has_dense_code:
-            return changes, changes.norm if changes.norm < SETTLED * before else None
-        starts = range(0, changes.values.size, m.GROUP)
-        largest = np.maximum.reduceat(np.abs(changes.values), starts)
-        distance = float(np.linalg.norm(largest))
-        if distance >= SETTLED_IN_THIRDS * before:
-            return changes, None
-        if largest.max() < dense.LARGEST_SCALE * RESOLUTION:
-            changes = _in_thirds(changes.values, largest)
-        return changes, distance
-
-    def _compress(self, piece: int, changes: Changes, bits: int) -> Coded[Any]:
-        """Return `changes` in the dense code, or else in the sparse one."""
-        if coded := self.coder.encode(piece, changes, bits, RESOLUTION):
-            return coded
-        limit = largest_frame(self._slots.chunk, self._slots.array.dtype)
-        share = sparse.density_for_bits(bits)
-        largest = self.coder.encode_largest(changes.values, share, RESOLUTION, limit)
-        if largest is None:
-            return Coded(0, np.zeros(1, np.uint8), _no_change())
-        return largest._replace(left=min(1.0, _share_left(changes, largest.vector)))
+    def commit(self, piece: int, draft: Draft, weight: float, reached: int) -> Half:
+        """Make a `draft` this end's half of the open exchange. It counts with `weight`."""
+        state = self.pieces[piece]
+        terms = msgspec.structs.replace(draft.half.terms, reached=reached)
+        state.distance = draft.distance
+        if terms.mixes:
+            terms = msgspec.structs.replace(terms, weight=weight)
+            state.distances += draft.norm
+        state.sent = draft.half._replace(terms=terms)
+        return state.sent
 
     def decode(self, piece: int, terms: m.Terms, payload: Array) -> Half:
         """Decode a half of an exchange. Raises ProtocolError if it is malformed."""
-        payload = payload.copy()  # its memory may belong to a socket
         if not terms.layers:
-            return Half(terms, payload, _no_change())
+            return Half(terms, payload, SparseVector.zeros())
         if not isinstance(terms.layers, int):
             if max(layer.magnitude for layer in terms.layers) * RESOLUTION > LARGEST:
                 raise ProtocolError("malformed exchange: a value is too large")
@@ -233,46 +279,43 @@ class EdgeModel:
     def squared_distance(self, piece: int, ours: Half, theirs: Half) -> float:
         """Estimate ‖q_i − q_j‖² from a sample. It lacks what the code has left out."""
         size = self.z.size(piece)
-        stride = size // SAMPLE | 1
-        difference = _sample(ours.vector, size, stride) - _sample(theirs.vector, size, stride)
-        return size * float(np.mean(np.square(difference, dtype=float)))
+        positions = sample_positions(size, SAMPLED_PARAMETERS)
+        difference = RESOLUTION * (ours.vector.at(positions) - theirs.vector.at(positions))
+        return size * float(np.mean(np.square(difference)))
 
-    def mix(self, piece: int, ours: Half, theirs: Half) -> tuple[Vector, Vector]:
-        """Complete an exchange. Return what the two halves have added to z, ours first."""
+    def mix(self, piece: int, ours: Half, theirs: Half) -> tuple[Term, Term]:
+        """Complete an exchange. Return what the two halves add, ours first."""
         total = ours.terms.weight + theirs.terms.weight
         own_share = ours.terms.weight / total if total else 0.5
         peer_share = theirs.terms.weight / total if total else 0.5
-        given = ours.vector.scaled(2 * own_share)
-        taken = theirs.vector.scaled(2 * peer_share)
-        mixes = ours.terms.mixes and theirs.terms.mixes
-        factor = -peer_share * RESOLUTION
-        if mixes and self._slots.system.mix.tolist() == [0.5]:
-            self.z.receive(piece, taken, ours.vector, factor, 2 * own_share)
-        else:
-            self.z.add(piece, given)
-            self.z.add(piece, taken)
-            if mixes:
-                self._mix_all_slots(piece, taken, ours.vector, factor)
+        mix = self._slots.system.mix
+        moved = 2 * peer_share * RESOLUTION if ours.terms.mixes and theirs.terms.mixes else 0.0
+        factor = moved * float(mix[0])
+        given = Term(ours.vector, 2 * own_share, -factor)
+        taken = Term(theirs.vector, 2 * peer_share, factor)
+        self.z.apply(piece, [taken, given])
+        if moved and len(mix) > 1:
+            positions = np.arange(self.z.size(piece))
+            self._mix_other_slots(
+                piece, moved * (theirs.vector.at(positions) - ours.vector.at(positions))
+            )
         state = self.pieces[piece]
         state.number += 1
         state.sent = None
         state.previous = ours
         return given, taken
 
-    def _mix_all_slots(self, piece: int, taken: Vector, own: Vector, factor: float) -> None:
-        """Move each state vector by its share of `taken`, and of `factor` times `own`."""
+    def _mix_other_slots(self, piece: int, difference: Array) -> None:
+        """Move the slots by their shares of `difference`, as far as the parameters' has not."""
         slots = self._slots
-        mix = slots.system.mix.tolist()
-        moved = np.zeros(self.z.size(piece), slots.array.dtype)
-        taken.add_to(moved, UNIT)
-        own.add_to(moved, factor)
+        system = slots.system
+        shares = system.mix - system.mix[0] * system.inverse[:, 0]
         time = self._context.time
         for chunk, where in slots.slices_within(self.z.chunks[piece]):
-            change = moved[where]
             slots.drift(chunk, time)
-            for slot, coefficient in zip(slots.system.slots, mix, strict=True):
-                values = slots.read(chunk, slot) + 2 * coefficient * change
-                slots.overwrite(chunk, time, slot, values)
+            for slot, share in zip(system.slots[1:], shares[1:], strict=True):
+                values = slots.read(chunk, slot) + share * difference[where]
+                slots.overwrite(chunk, time, slot, values.astype(slots.array.dtype))
 
     # checkpoints
 
@@ -282,47 +325,21 @@ class EdgeModel:
             [each.number, _stored(each.sent), _stored(each.previous), each.distance, each.distances]
             for each in self.pieces
         ]
-        return {"generation": self.generation, "z": self.z.pieces, "pieces": pieces}
+        return {"generation": self.generation, "z": self.z.read_now(), "pieces": pieces}
 
     def restore(self, state: dict[str, Any]) -> None:
         self.generation = state["generation"]
         if not state["z"]:  # the edge had not begun
-            self.z.set_pieces([])
+            self.z.free()
             return
         state = edge_in_pieces(state, self.z.spans)
-        self.z.set_pieces(list(state["z"]))
+        self.z.restore(state["z"])
         for piece, (number, *stored, distance, distances) in enumerate(state["pieces"]):
             sent, previous = (
                 each and self.decode(piece, msgspec.convert(each[0], m.Terms), each[1])
                 for each in stored
             )
             self.pieces[piece] = EdgePiece(number, sent, previous, distance, distances)
-
-
-def _in_thirds(values: Array, largest: Array) -> Changes:
-    """Round `values` for the code of two bits, so that a third of each group's `largest` is left.
-
-    The code's own scale suits the mass of the values. The largest would need dozens of exchanges.
-    """
-    scales = np.repeat(np.maximum(2 / 3 * largest, RESOLUTION), m.GROUP)[: values.size]
-    return Changes.of(np.clip(np.rint(values / scales), -1, 1) * scales)
-
-
-def _share_left(changes: Changes, sent: SparseVector) -> float:
-    """Return the share of the squared norm of `changes` that `sent` does not carry."""
-    values = sent.integers * RESOLUTION
-    carried = float(values @ (2 * changes.values[sent.positions] - values))
-    return max(0.0, 1 - carried / changes.norm**2) if changes.norm else 0.0
-
-
-def _sample(vector: Vector, size: int, stride: int) -> Array:
-    """Return every `stride`-th value of a half."""
-    if not isinstance(vector, SparseVector):
-        return vector.sample(0, stride, RESOLUTION)
-    values = np.zeros(-(-size // stride))
-    is_seen = vector.positions % stride == 0
-    values[vector.positions[is_seen] // stride] = RESOLUTION * vector.integers[is_seen]
-    return values
 
 
 def _in_integers(values: Array) -> SparseVector:
@@ -334,7 +351,3 @@ def _in_integers(values: Array) -> SparseVector:
 
 def _stored(half: Half | None) -> list[Any] | None:
     return None if half is None else [msgspec.to_builtins(half.terms), half.payload]
-
-
-def _no_change() -> SparseVector:
-    return SparseVector(np.zeros(0, np.int64), np.zeros(0, np.int64))

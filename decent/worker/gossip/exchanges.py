@@ -2,9 +2,10 @@
 
 A contact of the schedule begins a *round* on its edge, in which each piece has one exchange (see
 `edge`). The other end joins in with the first piece that it receives, so both send without waiting
-for each other. A half that arrives before this end has sent its own is answered at once. An end
-sends its half again until it has the peer's, and keeps it for one more exchange. If the peer's next
-half arrives meanwhile, it is kept too, or else that exchange would need a timeout in its turn.
+for each other. A half that arrives before this end has sent its own is answered as soon as the
+store has encoded that. An end sends its half again until it has the peer's, and keeps it for one
+more exchange. If the peer's next half arrives meanwhile, it is kept too, or else that exchange
+would need a timeout in its turn.
 
 Contacts are skipped while the edge is busy, except for one, and it has at most one round for each
 step. The pieces in flight are limited by the link's delay (`flow`), and by the time that both
@@ -16,7 +17,6 @@ All such edges are then busy at once, so they take each piece in turn, which mix
 
 import math
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
@@ -27,11 +27,12 @@ from decent.worker.codes.dense import payload_bytes
 from decent.worker.codes.tensors import Tensors
 from decent.worker.context import Context
 from decent.worker.gossip import choice
-from decent.worker.gossip.rounds import Edge
+from decent.worker.gossip.edge import Draft, Half
+from decent.worker.gossip.outliers import StepScreen
+from decent.worker.gossip.rounds import Edge, Received
 from decent.worker.pairs.mixing import ChunkMixer
 from decent.worker.peers.events import MERGING
 from decent.worker.peers.peer import Peer, Peers
-from decent.worker.slots import Array
 from decent.worker.step_wait import MESSAGE_S, StepWait
 from decent.worker.wire import messages as m
 
@@ -47,7 +48,7 @@ class EdgeGossip:
     """Runs one worker's exchanges in one bit, in the place of `pairs.exchanges.Exchanges`.
 
     `weight` returns the worker's present weight. While it `is_paused`, it only answers, as
-    it does on an edge that only the other end needs. Parameters change only `while_mixing`.
+    it does on an edge that only the other end needs.
     """
 
     def __init__(
@@ -57,7 +58,7 @@ class EdgeGossip:
         peers: Peers,
         weight: Callable[[], float],
         is_paused: Callable[[], bool],
-        while_mixing: Callable[[], AbstractContextManager[None]],
+        screen: StepScreen,
         wait: StepWait,
         tensors: Tensors,
     ) -> None:
@@ -75,11 +76,13 @@ class EdgeGossip:
         self._before_edge: dict[int, m.Packet] = {}  # by peer, a half that came before its edge
         for peer in peers.values():
             self._new_edge(peer)
-        self._while_mixing = while_mixing
+        self._screen = screen
         self._wait = wait
         self._weight = weight
         self._is_paused = is_paused
-        self._free_s = -math.inf  # when this worker's processor has time again
+        self._free_s = -math.inf  # when this worker's store has time again
+        self.mixed = 0
+        """counts the exchanges of single pieces"""
         self._waits = False  # for the guard of the state
 
     def _new_edge(self, peer: Peer) -> Edge:
@@ -116,13 +119,17 @@ class EdgeGossip:
         self._generations[peer] = edge.model.generation
         self.context.stats.abandoned += bool(edge.stream.in_flight)
         if may_return and any(each.distance is None for each in edge.model.pieces):
+            edge.drafts.clear()
             self.kept[peer] = edge, self.context.now_s + KEPT_S
+        else:
+            edge.model.z.free()
 
     def _free_kept_edges(self, room: int) -> None:
         """Free the kept edges that are too old, or beyond the `room` for all edges."""
-        for peer, (_, until_s) in list(self.kept.items()):
+        for peer, (edge, until_s) in list(self.kept.items()):
             if until_s < self.context.now_s or len(self.edges) + len(self.kept) > room:
                 del self.kept[peer]
+                edge.model.z.free()
 
     def is_mixing(self) -> bool:
         """Return whether exchanges with some living peer change the models."""
@@ -130,15 +137,10 @@ class EdgeGossip:
         return any(each.peer.state != "dead" and each.model.is_settled for each in edges)
 
     def begin(self) -> None:
-        """Make the parameters the z of each edge without one. They share one copy at first."""
-        first: list[Array] = []
+        """Make the parameters the z of each edge without one."""
         for edge in self.edges.values():
-            z = edge.model.z
-            if not z.pieces and not first:
-                z.copy_from(self.slots.array[0], self.context.keep_alive)
-                first = z.snapshot()
-            elif not z.pieces:
-                z.set_pieces(list(first))
+            if not edge.model.z.exists:
+                edge.model.z.copy_parameters()
 
     @property
     def open(self) -> list[int]:
@@ -148,12 +150,12 @@ class EdgeGossip:
             number
             for number, edge in self.edges.items()
             if edge.peer.state != "dead"
-            and (edge.stream.in_flight or (has_turn and self._has_queue(edge)))
+            and (edge.stream.in_flight or edge.unanswered or (has_turn and self._has_queue(edge)))
         ]
 
     @property
     def has_work(self) -> bool:
-        """Whether the parameters are needed after the running step."""
+        """Whether a round may begin or go on after the running step."""
         return any(edge.is_wanted or not edge.is_idle for edge in self.edges.values())
 
     def _has_queue(self, edge: Edge) -> bool:
@@ -210,12 +212,15 @@ class EdgeGossip:
                     number = edge.model.pieces[piece].number
                     edge.send(piece, number, asks=True, free_s=self._free_s)
         if self._is_paused():
+            for edge in self.edges.values():
+                edge.drafts.clear()
             return
         for edge in self.edges.values():
             self._begin_round_if_due(edge)
+            self._send_drafts(edge)
         if not self._waits and self._next_opening_s() <= context.now_s:
             self._waits = True
-            context.deferred.run("gossip", self._open_next_exchange, context.now_s)
+            context.deferred.run("gossip", self._ask_for_due_pieces, context.now_s)
 
     def next_s(self) -> float:
         times_s = [self.context.bucket.next_s()]
@@ -230,43 +235,47 @@ class EdgeGossip:
         if self._leaves_room_for_download():
             return math.inf
         times_s = [edge.free_s for edge in self._turns if self._next_piece(edge) is not None]
-        return max(min(times_s, default=math.inf), self._free_s, self.context.bucket.open_s)
+        free_s = max(min(times_s, default=math.inf), self._free_s, self.context.bucket.open_s)
+        return free_s - self.context.lead_s
 
     def _leaves_room_for_download(self) -> bool:
         """Return whether to open no second exchange, because a newcomer reads the model here."""
         members = self.peers.members
         if members is None or not (members.joining & self.peers.keys()) - members.absent:
             return False
-        return any(edge.stream.in_flight and edge.peer.state == "alive" for edge in self._turns)
+        edges = (each for each in self._turns if each.peer.state == "alive")
+        return any(each.stream.in_flight or each.encoding for each in edges)
 
     def _next_piece(self, edge: Edge) -> int | None:
-        """Return the piece that `edge` can exchange next, if its window has room."""
-        if not (self._has_queue(edge) and edge.stream.open) or edge.peer.state != "alive":
+        """Return the piece that the store can encode next for `edge`, if its link has room."""
+        if not (self._has_queue(edge) and edge.peer.state == "alive" and edge.may_ask):
             return None
         most = 1 if edge.peer.id in self._wait.awaited else MOST_OPEN
-        return next((k for k in edge.stream.queue if len(self._open_with(k)) < most), None)
+        is_begun = edge.encoding.union(edge.drafts, edge.unanswered)
+        unasked = (piece for piece in edge.stream.queue if piece not in is_begun)
+        return next((piece for piece in unasked if len(self._open_with(piece)) < most), None)
 
     def _open_with(self, piece: int) -> list[int]:
-        """Return the peers from which an answer for `piece` is to come soon."""
+        """Return the peers with which `piece` is to be mixed soon, as it is now."""
         return [
             peer
             for peer, edge in self.edges.items()
-            if piece in edge.stream.in_flight
-            and piece not in edge.late
-            and edge.peer.state == "alive"
+            if edge.peer.state == "alive" and edge.is_open(piece)
         ]
 
-    def _open_next_exchange(self) -> None:
-        for edge in self._turns:
-            piece = self._next_piece(edge)
-            if piece is None or edge.free_s > self.context.now_s or self._is_paused():
-                continue
-            if self._encode(edge, piece):
-                edge.stream.on_sent(piece)
-                edge.send(piece, edge.model.pieces[piece].number, asks=True, free_s=self._free_s)
-            self._turns = [*(each for each in self._turns if each is not edge), edge]
-            break
+    def _ask_for_due_pieces(self) -> None:
+        """Let the edges take turns in opening exchanges, for as long as the store has time."""
         self._waits = False
+        context = self.context
+        while not self._is_paused() and self._next_opening_s() <= context.now_s:
+            for edge in self._turns:
+                piece = self._next_piece(edge)
+                if piece is not None and edge.free_s - context.lead_s <= context.now_s:
+                    self._turns = [*(each for each in self._turns if each is not edge), edge]
+                    self._encode(edge, piece)
+                    break
+            if not context.jobs.lag:  # messages may have come while the store has worked
+                return
 
     # see `PromptExchanges`
 
@@ -300,28 +309,61 @@ class EdgeGossip:
 
     # one exchange
 
-    def _encode(self, edge: Edge, piece: int, is_answer: bool = False) -> bool:
-        """Make this end's half of a piece's next exchange; return False if it has diverged."""
+    def _encode(self, edge: Edge, piece: int) -> None:
+        """Have the store make this end's half of a piece's next exchange."""
         context = self.context
-        model = edge.model
-        context.before_use(model.z.chunks[piece][0], True)
-        weight = 0.0 if context.staleness.is_behind else self._weight()
-        # A peer that is behind answers with the weight 0. What it has sent earlier must not count.
-        is_risky = (is_answer or not weight) and context.is_peer_behind(edge.peer.id)
+        self._screen.check()
         bits = edge.bits_of_factors(max(1, len(self.peers.neighbours)))
-        half = model.encode(piece, weight, may_mix=not is_risky, factor_bits=bits)
-        if half is None:
-            context.fail_diverged()
+        if edge.peer.id not in self._wait.awaited:  # otherwise training has time for it
+            work_s = edge.work_s(piece, bits)
+            self._free_s = max(self._free_s, context.now_s - work_s) + work_s
+        edge.encoding.add(piece)
+        then = partial(self._on_encoded, edge, piece)
+        edge.model.encode(piece, not self._is_risky(edge, piece), bits, then)
+
+    @property
+    def _own_weight(self) -> float:
+        return 0.0 if self.context.staleness.is_behind else self._weight()
+
+    def _is_risky(self, edge: Edge, piece: int) -> bool:
+        """A peer that is behind answers with the weight 0. What it has sent must not count."""
+        counts_in_full = piece in edge.unanswered or not self._own_weight
+        return counts_in_full and self.context.is_peer_behind(edge.peer.id)
+
+    def _on_encoded(self, edge: Edge, piece: int, draft: Draft) -> None:
+        edge.encoding.discard(piece)
+        if self.edges.get(edge.peer.id) is not edge:
+            edge.unanswered.pop(piece, None)
+            return
+        edge.drafts[piece] = draft
+        if piece in edge.unanswered:
+            self._answer(edge, piece)
+        elif self._is_paused():
+            del edge.drafts[piece]
+        else:
+            self._send_drafts(edge)
+        self._answer_postponed(piece)
+
+    def _commit(self, edge: Edge, piece: int) -> bool:
+        """Make a draft the half of its exchange. Return False if it is of no use any more."""
+        context = self.context
+        draft = edge.drafts.pop(piece)
+        if draft.half.terms.mixes and self._is_risky(edge, piece):
             return False
         reached = math.floor(context.staleness.reached)
-        model.pieces[piece].sent = half._replace(terms=replace(half.terms, reached=reached))
+        half = edge.model.commit(piece, draft, self._own_weight, reached)
         if piece in edge.stream.queue:
             edge.stream.queue.remove(piece)
-        if edge.peer.id not in self._wait.awaited:  # otherwise training leaves it the processor
-            work_s = edge.work_s(piece, half, bits)
-            self._free_s = max(self._free_s, context.now_s - work_s) + work_s
         context.stats.models_sent += half.payload.nbytes / self.slots.array[0].nbytes
         return True
+
+    def _send_drafts(self, edge: Edge) -> None:
+        """Open the exchanges that are encoded, as far as the window has room."""
+        while edge.drafts and edge.stream.open:
+            piece = next(iter(edge.drafts))
+            if self._commit(edge, piece):
+                edge.stream.on_sent(piece)
+                edge.send(piece, edge.model.pieces[piece].number, asks=True, free_s=self._free_s)
 
     def receive(self, peer: Peer, packet: m.Packet, refusal: str = "") -> None:
         """Handle a peer's message. With a `refusal`, no further exchange is made."""
@@ -329,21 +371,21 @@ class EdgeGossip:
         edge = self.edges.get(peer.id)
         if edge is None and isinstance(message, m.Mix) and packet.payload is not None:
             self._before_edge[peer.id] = m.Packet(message, packet.payload.copy())
-        if edge is None or not isinstance(message, m.Mix | m.Reset) or not edge.model.z.pieces:
+        if edge is None or not isinstance(message, m.Mix | m.Reset) or not edge.model.z.exists:
             return
         if message.generation > edge.model.generation:
             edge.begin_generation(message.generation)
         if isinstance(message, m.Mix) and packet.payload is not None:
-            try:
-                self._on_half(edge, message, packet.payload, refusal)
-            except ProtocolError as error:
-                self.context.refuse(str(error))
+            payload = packet.payload.copy()  # its memory may belong to a socket
+            self._on_half(edge, Received(message, payload, self.context.now_s), refusal)
 
-    def _on_half(self, edge: Edge, message: m.Mix, payload: Array, refusal: str) -> None:
+    def _on_half(self, edge: Edge, received: Received, refusal: str = "") -> None:
         model = edge.model
+        message = received.message
         piece = message.chunk
         if piece >= len(model.pieces):
-            raise ProtocolError(f"malformed exchange: there is no piece {piece} of the model")
+            self.context.refuse(f"malformed exchange: there is no piece {piece} of the model")
+            return
         if message.generation < model.generation:
             edge.announce_generation()
             return
@@ -358,45 +400,70 @@ class EdgeGossip:
         if refusal:
             return  # the peer will repeat it
         if message.seq == state.number + 1 and state.sent is not None:
-            edge.early[piece] = message, payload.copy()
+            edge.early[piece] = received
             return
-        if state.sent is None and self._must_postpone(edge, piece):
-            edge.postponed[piece] = m.Packet(message, payload.copy())
-            return
-        theirs = model.decode(piece, message.terms, payload)
-        check = state.sent.terms.check if state.sent else model.checksum(piece)
-        if message.seq > state.number or message.terms.check != check:
+        if message.seq > state.number:
             self.repair(edge.peer.id)
             return
-        is_answer = state.sent is None
-        if is_answer and not self._encode(edge, piece, is_answer):
+        try:
+            theirs = model.decode(piece, message.terms, received.payload)
+        except ProtocolError as error:
+            self.context.refuse(str(error))
             return
-        edge.measure_link(message, payload.nbytes, self._wait)
-        if is_answer:
-            edge.send(piece, state.number, asks=False, free_s=self._free_s)
-        if state.number >= edge.round:
-            edge.join_round(state.number + 1)
-        has_ended_round = edge.complete(piece, theirs, self._while_mixing())
-        if has_ended_round and edge.peer.id in self._wait.awaited and not self._is_paused():
-            self._begin_round_if_due(edge)
-        for other in () if is_answer else self.edges.values():
-            if piece in other.postponed:
-                self.receive(other.peer, other.postponed.pop(piece))
-        if piece in edge.early:
-            early, payload = edge.early.pop(piece)
-            # Give it the times of the latest half: its wait here must not count as a slow link.
-            early = replace(early, sent_s=message.sent_s, delay_s=message.delay_s)
-            self._on_half(edge, early, payload, refusal)
+        if state.sent is None:
+            edge.unanswered[piece] = received, theirs
+            self._answer(edge, piece)
+        else:
+            self._complete(edge, received, theirs, is_answer=False)
+            self._answer_postponed(piece)
+
+    def _answer(self, edge: Edge, piece: int) -> None:
+        """Answer the peer's half of `piece`, or have the store encode the answer."""
+        if piece in edge.drafts and self._commit(edge, piece):
+            self._complete(edge, *edge.unanswered.pop(piece), is_answer=True)
+        elif piece not in edge.encoding and not self._must_postpone(edge, piece):
+            self._encode(edge, piece)
+
+    def _answer_postponed(self, piece: int) -> None:
+        for edge in [*self._turns]:
+            if piece in edge.unanswered:
+                self._answer(edge, piece)
 
     def _must_postpone(self, edge: Edge, piece: int) -> bool:
         """Return whether to complete another exchange of `piece` before this one is answered.
 
-        Only one with a higher peer comes first, so workers never wait in a circle.
+        Only an exchange with a higher peer comes first, or an answer, which needs no peer. So
+        workers never wait in a circle.
         """
+        open_with = self._open_with(piece)
+        is_answering = any(piece in self.edges[peer].unanswered for peer in open_with)
         awaited = self._wait.awaited
-        return edge.peer.id in awaited and any(
-            peer > self.context.me and peer in awaited for peer in self._open_with(piece)
-        )
+        if edge.peer.id not in awaited:
+            return is_answering and len(open_with) >= MOST_OPEN
+        return is_answering or any(peer > self.context.me and peer in awaited for peer in open_with)
+
+    def _complete(self, edge: Edge, received: Received, theirs: Half, is_answer: bool) -> None:
+        piece = received.message.chunk
+        state = edge.model.pieces[piece]
+        assert state.sent is not None
+        if theirs.terms.check != state.sent.terms.check:
+            self.repair(edge.peer.id)
+            return
+        edge.measure_link(received, self._wait)
+        if is_answer:
+            edge.send(piece, state.number, asks=False, free_s=self._free_s)
+        if state.number >= edge.round:
+            edge.join_round(state.number + 1)
+        self.mixed += 1
+        has_ended_round = edge.complete(piece, theirs)
+        if has_ended_round and edge.peer.id in self._wait.awaited and not self._is_paused():
+            self._begin_round_if_due(edge)
+        if piece in edge.early:
+            # Give it the times of the latest half: its wait here must not count as a slow link.
+            message, payload, _ = edge.early.pop(piece)
+            latest = received.message
+            message = replace(message, sent_s=latest.sent_s, delay_s=latest.delay_s)
+            self._on_half(edge, Received(message, payload, received.arrived_s))
 
     # repair
 
@@ -417,7 +484,8 @@ class EdgeGossip:
         """Begin a new generation with a `peer` that has restarted."""
         self._generations.pop(peer, None)
         self._before_edge.pop(peer, None)
-        self.kept.pop(peer, None)
+        if peer in self.kept:
+            self.kept.pop(peer)[0].model.z.free()
         if edge := self.edges.get(peer):
             self.context.stats.abandoned += bool(edge.stream.in_flight)
             edge.begin_generation(1)

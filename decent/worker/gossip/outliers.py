@@ -7,20 +7,17 @@ none of them. Like `means.screening`, this helps against mistakes, and not again
 """
 
 import math
-from collections.abc import Iterator
-from contextlib import contextmanager
 from statistics import median_high
 
 import numpy as np
 
 from decent.worker.context import Context
+from decent.worker.jobs import Sample
 from decent.worker.means.changes import LARGEST, SLIGHT
 from decent.worker.means.screening import FAR, FAR_AGAIN
 from decent.worker.progress import ProgressTracker
 from decent.worker.slots import Array
 
-SAMPLE = 2048
-"""about so many parameters are followed"""
 ABRUPT = 0.25
 """Without a majority to compare with, a step is too large from this share of the parameters."""
 GROWTH = 0.75
@@ -32,23 +29,25 @@ NAMED_AFTER = 3
 
 
 class StepScreen:
-    """Measures the steps that training makes on `parameters`. Use it inside the state's lock."""
+    """Measures the steps that training makes."""
 
-    def __init__(self, context: Context, parameters: Array, progress: ProgressTracker) -> None:
+    def __init__(self, context: Context, progress: ProgressTracker) -> None:
         self._context = context
         self._progress = progress
-        self._sample = parameters[:: parameters.size // SAMPLE | 1]
         self._usual = 0.0  # the largest size that was accepted
         self._outliers = 0  # since this worker has last counted
         self._calm = 0
-        self.begin()
+        self._before: Array | None = None  # the sample, without what exchanges have added
+        self._steps = 0  # in that sample
+        self._norm = 0.0  # of the parameters, when this worker last counted
+        self._refused = 0.0  # the largest size since then
+        self._is_looking = False
 
     def begin(self) -> None:
         """Measure from the present parameters on."""
-        self._before = self._sample.astype(np.float64)
-        self._steps = self._context.clock.steps
-        self._norm = float(np.linalg.norm(self._before))  # when it last counted
-        self._refused = 0.0  # the largest size since then
+        self._before = None
+        self._refused = 0.0
+        self.check()
 
     @property
     def is_left_out(self) -> bool:
@@ -59,24 +58,29 @@ class StepScreen:
         """True if this worker's steps are too large, and a peer has reported its step size."""
         return self._refused > self._limit() and self._has_witnesses
 
-    @contextmanager
-    def exchanging(self) -> Iterator[None]:
-        """Do not count what the block does to the parameters."""
-        before = self._sample.astype(np.float64)
-        yield
-        self._before += self._sample - before
-
     def check(self) -> None:
-        """Judge the steps since the last call. Those of a site always count."""
-        if self._context.limits.sites:
-            return
-        now = self._sample.astype(np.float64)
+        """Have the steps since the last look judged, before the results of later jobs come.
+
+        Those of a site always count.
+        """
+        if not (self._is_looking or self._context.limits.sites):
+            self._is_looking = True
+            self._context.jobs.add(Sample(), self._judge)
+
+    def _judge(self, result: tuple[Array, Array]) -> None:
+        self._is_looking = False
+        sample, exchanged = result
+        now = sample.astype(np.float64) - exchanged
+        norm = float(np.linalg.norm(sample.astype(np.float64)))
+        steps = self._context.jobs.step
+        if self._before is None:
+            self._before, self._steps, self._norm = now, steps, norm
         distance = float(np.linalg.norm(now - self._before))
         if not 1e-9 * self._norm < distance < LARGEST:
             return
-        size = distance / max(1, self._context.clock.steps - self._steps) ** GROWTH
+        size = distance / max(1, steps - self._steps) ** GROWTH
         self._before = now
-        self._steps = self._context.clock.steps
+        self._steps = steps
         largest = max(size, self._refused)
         self._progress.change = max(self._usual, largest)
         limit = self._limit() if largest > SLIGHT * self._norm else math.inf
@@ -84,7 +88,8 @@ class StepScreen:
         if largest <= limit or self._calm >= CALM:
             self._usual = max(self._usual, size)
             self._outliers = 0
-            self.begin()
+            self._norm = norm
+            self._refused = 0.0
             return
         self._refused = largest
         self._outliers += self._has_witnesses

@@ -10,7 +10,6 @@ from decent.worker.codes.grid_steps import (
     COARSE,
     FINE,
     WITHOUT_DISTANCE,
-    chunk_of,
     group_sizes,
     steps_within,
 )
@@ -32,13 +31,18 @@ class EdgeEncoding(GridEncoding):
     """For a mean whose trees follow the edges of `gossip`, while that pauses."""
 
     gossip: EdgeGossip
-    may_coarsen: bool = True
+    is_for_newcomer: bool = False
 
     def _z(self, peer: int, span: slice, agreed: int) -> Array:
         edge = self.gossip.edges.get(peer)
-        if edge is None or not edge.model.z.pieces:
+        pieces = edge.model.z.read() if edge else []
+        if edge is None or len(pieces) < len(edge.model.z.spans):
             return np.zeros(1)
-        return chunk_of(edge.model.z, span)
+        return edge.model.z.values_in(pieces, span)
+
+    def read_references(self) -> None:
+        for edge in self.gossip.edges.values():
+            edge.model.z.read()
 
     def _largest_steps(self, values: Array, span: slice) -> Array | None:
         is_free = self.gossip.context.has_free_link_to
@@ -52,7 +56,9 @@ class EdgeEncoding(GridEncoding):
         if not usual:
             return (FINE[1] if self._is_costly() else WITHOUT_DISTANCE) * group_sizes(values)
         peer = max(usual, key=usual.__getitem__)
-        distance = np.maximum(usual[peer], group_sizes(values - self._z(peer, span, 0)))
+        distance = np.array(usual[peer])
+        if not self.is_for_newcomer:  # for which gossip goes on, so z stays in the store
+            distance = np.maximum(distance, group_sizes(values - self._z(peer, span, 0)))
         return steps_within(COARSE if self._is_costly() else FINE, distance, values)
 
     def _is_costly(self) -> bool:
@@ -64,7 +70,7 @@ class EdgeEncoding(GridEncoding):
         round_s = ROUND_TRIPS * max((peer.pulse.mean_s or 0.0 for peer in peers), default=0.0)
         is_slow = bit_s > SLOW_STEPS * max(step_s, round_s)
         is_long = FINE_BITS * bit_s > max(LONG_S, COSTLY * context.clock.steps * step_s)
-        return is_slow and is_long and self.may_coarsen
+        return is_slow and is_long and not self.is_for_newcomer
 
     def _on_other_z(self, peer: int) -> None:
         if peer in self.gossip.edges:
@@ -83,7 +89,7 @@ class EdgeEncoding(GridEncoding):
         """Return a chunk of this worker's model for one that has no z: encoded, or the values."""
         span = self.gossip.slots.slice_of(chunk)
         values: Array = self.gossip.slots.array[0, span].copy()
-        encoded = replace(self, may_coarsen=False).encode(values, span, 0)
+        encoded = replace(self, is_for_newcomer=True).encode(values, span, 0)
         if encoded is None:
             return values
         return self.payload_for(-1, encoded.values, span, encoded.payload, 0)

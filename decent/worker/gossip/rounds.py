@@ -1,22 +1,34 @@
 """The rounds on one edge: which of its exchanges are open, and what its link carries."""
 
 import math
-from contextlib import AbstractContextManager
-from typing import Any
+from typing import Any, NamedTuple
 
 from decent.worker.codes.coder import IN_FACTORS
-from decent.worker.codes.common import UNIT
+from decent.worker.codes.dense import payload_bytes
 from decent.worker.codes.tensors import Tensors
-from decent.worker.codes.vectors import SparseVector, Vector
+from decent.worker.codes.vectors import UNIT, sample_positions
 from decent.worker.context import Context
+from decent.worker.costs import WorkCosts
 from decent.worker.flow import ChunkStream, SendWindow
 from decent.worker.gossip import choice
-from decent.worker.gossip.edge import EdgeModel, Half
+from decent.worker.gossip.edge import Draft, EdgeModel, Half
+from decent.worker.jobs import Term
 from decent.worker.pairs.mixing import ChunkMixer
 from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array
 from decent.worker.step_wait import MESSAGE_S, StepWait
 from decent.worker.wire import messages as m
+
+LEDGER_SAMPLE = 256
+"""The ledger gets about so many values of each change of z."""
+
+
+class Received(NamedTuple):
+    """A half of the peer, as it has arrived."""
+
+    message: m.Mix
+    payload: Array
+    arrived_s: float
 
 
 class Edge:
@@ -42,13 +54,22 @@ class Edge:
         """the number of exchanges that each piece has after the present round"""
         self._delay_s: float | None = None  # of the peer's latest half, plus the clocks' offset
         self.late: set[int] = set()  # open pieces that were sent again
-        self.postponed: dict[int, m.Packet] = {}  # halves of the peer, by piece
-        self.early: dict[int, tuple[m.Mix, Array]] = {}
+        self.encoding: set[int] = set()  # pieces that the store was asked for
+        self.drafts: dict[int, Draft] = {}  # its results, until the window has room
+        self.unanswered: dict[int, tuple[Received, Half]] = {}  # until this end's is encoded
+        self.early: dict[int, Received] = {}
         """by piece, the peer's half of the next exchange, which has overtaken a lost one"""
 
     @property
     def is_idle(self) -> bool:
-        return not (self.stream.queue or self.stream.in_flight)
+        return not (self.stream.queue or self.stream.in_flight or self.encoding)
+
+    def is_open(self, piece: int) -> bool:
+        """Return whether `piece` is being exchanged, apart from an exchange that is overdue."""
+        flight = self.stream.in_flight.get(piece)
+        if flight is None:
+            return piece in self.encoding or piece in self.drafts
+        return piece not in self.late and not flight.is_probed
 
     def join_round(self, round: int) -> None:
         self.link.on_round(self._context.clock.steps)
@@ -74,20 +95,37 @@ class Edge:
         round_trip_s = self.peer.least_round_trip_s
         return choice.bits_on_edge(context, self.link, self._slots.values, degree, round_trip_s)
 
-    def work_s(self, piece: int, half: Half, bits: float) -> float:
-        """Return the processor's time for an exchange, for which `half` was made with `bits`."""
+    def work_s(self, piece: int, factor_bits: float) -> float:
+        """Return the time that the store gets for an exchange."""
         context = self._context
-        costs = context.limits.costs
+        limits = context.limits
+        costs = WorkCosts() if self.model.z.number in context.jobs.slow else limits.costs
         size = self.model.z.size(piece)
-        value_s = costs.send_s + costs.receive_s
-        least_s = context.unhurried_s(value_s * size, size / self._slots.values)
-        if half.terms.layers == IN_FACTORS:
-            value_s = costs.in_factors_s(bits)
-            least_s = 0.0
-        elif isinstance(half.vector, SparseVector):
-            value_s = costs.scan_s + costs.sparse_s * 2 * half.vector.positions.size / size
-            least_s = 0.0
-        return max(least_s, (MESSAGE_S + value_s * size) / context.limits.effort)
+        if not self.model.coder.has_dense_code:
+            return (MESSAGE_S + costs.one_bit_s(False, peers=1) * size) / limits.effort
+        if factor_bits:
+            work_s = costs.in_factors_s(factor_bits) * size
+            return MESSAGE_S / limits.effort + work_s / limits.job_share
+        work_s = costs.one_bit_s(True, peers=1) * size
+        least_s = context.unhurried_s(work_s, size / self._slots.values)
+        return max(least_s, MESSAGE_S / limits.effort + work_s / limits.job_share)
+
+    @property
+    def may_ask(self) -> bool:
+        """Whether the link can carry a further piece by the time that the store has encoded it."""
+        asked = [*self.encoding, *self.drafts]
+        if not asked:
+            return self.stream.open or bool(self._context.jobs.lag)
+        halves = [self.model.pieces[piece].previous for piece in asked]
+        sizes = (
+            half.payload.nbytes if half else payload_bytes(self.model.z.size(piece), 1)
+            for piece, half in zip(asked, halves, strict=True)
+        )
+        byte_s = self.link.byte_s
+        if byte_s is None:
+            return len(asked) < self.stream.window.size + self._context.jobs.lag
+        byte_s = max(byte_s, 1 / self._context.limits.bandwidth)
+        return sum(sizes) * byte_s < self._context.lead_s
 
     def send(self, piece: int, number: int, asks: bool, free_s: float) -> None:
         """Send the half of exchange `number`. This worker's processor is busy until `free_s`."""
@@ -110,11 +148,13 @@ class Edge:
             busy_s=min(m.LONGEST_S, max(0.0, free_s - now_s)),
         )
 
-    def measure_link(self, message: m.Mix, nbytes: int, wait: StepWait) -> None:
+    def measure_link(self, received: Received, wait: StepWait) -> None:
         """Adjust the window to the delays in both directions, whose sum is the round trip."""
         now_s = self._context.now_s
-        self._delay_s = now_s - message.sent_s
-        self.free_s = now_s + min(message.busy_s, self._context.limits.silent_s)
+        message, payload, arrived_s = received
+        nbytes = payload.nbytes
+        self._delay_s = arrived_s - message.sent_s
+        self.free_s = arrived_s + min(message.busy_s, self._context.limits.silent_s)
         self.late.discard(message.chunk)
         transfer_s = None
         if message.delay_s is None:
@@ -127,18 +167,18 @@ class Edge:
         ours = self.model.pieces[message.chunk].sent
         assert ours is not None
         share = self.model.z.size(message.chunk) / self._slots.values
-        self.link.on_exchange(self._context, (nbytes + ours.payload.nbytes) / 2, share, transfer_s)
+        mean_bytes = (nbytes + ours.payload.nbytes) / 2
+        self.link.on_exchange(self._context.clock.steps, arrived_s, mean_bytes, share, transfer_s)
 
-    def complete(self, piece: int, theirs: Half, guard: AbstractContextManager[None]) -> bool:
-        """Mix the halves inside `guard`. Return whether they change the model and end a round."""
+    def complete(self, piece: int, theirs: Half) -> bool:
+        """Mix the halves. Return whether they change the model and end a round."""
         context = self._context
         model = self.model
         ours = model.pieces[piece].sent
         assert ours is not None
-        with guard:
-            added = model.mix(piece, ours, theirs)
-        for origin, vector in zip((context.me, self.peer.id), added, strict=True):
-            self._show_to_ledger(piece, origin, vector)
+        terms = model.mix(piece, ours, theirs)
+        for origin, term in zip((context.me, self.peer.id), terms, strict=True):
+            self._show_to_ledger(piece, origin, term)
         if model.pieces[piece].number < self.round:  # the peer is a round ahead
             self.stream.queue.append(piece)
         if not (ours.terms.mixes and theirs.terms.mixes):
@@ -162,18 +202,16 @@ class Edge:
             context.trace("exchange", peer=self.peer.id, seq=self.round, began_s=began_s)
         return self.is_idle
 
-    def _show_to_ledger(self, piece: int, origin: int, vector: Vector) -> None:
+    def _show_to_ledger(self, piece: int, origin: int, term: Term) -> None:
         """Record a change of z, so that an audit can compare the two ends."""
         context = self._context
         model = self.model
         ends = sorted([(context.me, context.epoch), (self.peer.id, self.peer.epoch)])
         root = hash((*ends, model.generation, piece)) % 2**52
         content = m.Content(root, origin, model.pieces[piece].number, 0, piece, 1)
-        if not isinstance(vector, SparseVector):
-            context.instrument.on_dense_update(content, 0, model.z.chunks[piece], vector, UNIT)
-        elif vector.positions.size:
-            positions = vector.positions + model.z.spans[piece].start
-            context.instrument.on_update(content, 0, positions, vector.integers * UNIT)
+        positions = sample_positions(model.z.size(piece), LEDGER_SAMPLE)
+        values = term.multiple * UNIT * term.vector.at(positions)
+        context.instrument.on_update(content, 0, positions + model.z.spans[piece].start, values)
 
     def begin_generation(self, generation: int) -> None:
         if not self.is_idle:

@@ -7,7 +7,7 @@ linear, so for a probe p and a chunk c the sums ⟨p, slot_s[c]⟩ follow the sa
     local step      row 0 moves by ⟨p, x_after − x_before⟩, measured during the optimizer's step
     exchange        slot s moves by b[s]·⟨p, m_peer − m_own⟩
     overwriting     one slot moves by ⟨p, new − old⟩, which counts as a local step. So does
-                    what the default method adds; its updates have entries of their own
+                    what the store adds; its updates have entries of their own
     drift, rebase   the same small matrix that is applied to the rows
 
 So the sums that are *expected* are known in double precision without the state, for any constants,
@@ -18,22 +18,20 @@ so an event that only one of the two reports is detected. The entry of an exchan
 the next exchange with that peer begins, or at the next balance.
 """
 
-import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
 
 import msgspec
 import numpy as np
 
 from decent.dynamics import System, conserved_projection
 from decent.worker.context import Context
-from decent.worker.instrument import FullUpdate, Instrument
+from decent.worker.instrument import Instrument
 from decent.worker.ledger import entries
 from decent.worker.ledger.entries import Number, Sums
-from decent.worker.ledger.probes import PROBES, RandomProjections, StepMeter
+from decent.worker.ledger.probes import PROBES, RandomProjections, StepMeter, project_scattered
 from decent.worker.slots import Array, Slots
 from decent.worker.stored_fields import Checkpointed
 from decent.worker.wire.messages import Content
@@ -70,8 +68,7 @@ class ChunkTotals(Checkpointed):
 class ChunkAccounts(Checkpointed):
     """Compares the expected with the actual random projections of the audited chunks, `kept`.
 
-    `stepped` has the totals of a `StepMeter`, which may be in another process. It is read and
-    written only inside the guard of the state.
+    `stepped` has the totals of a `StepMeter`.
     """
 
     stored_fields = "conserved", "_now", "_stepped"
@@ -201,8 +198,7 @@ def _time_invariant_projection(system: System, *among: Sums) -> Sums:
 class Ledger(Instrument):
     """An audit log of every change to one worker's state. Entries are passed to `record`.
 
-    `kept` are the chunks whose local steps are measured, by default all. If the optimizer is in
-    another process, `stepped` [len(kept), PROBES] has the totals of its steps. With `resumed`, the
+    `kept` are the chunks whose local steps are measured, by default all. With `resumed`, the
     ledger writes nothing until `restore` continues an earlier one. `written` is the number of
     entries that earlier processes of the worker have left.
     """
@@ -212,7 +208,6 @@ class Ledger(Instrument):
         record: Callable[[entries.Entry], None],
         seed: int,
         kept: Sequence[int] | None = None,
-        stepped: Array | None = None,
         every: int = EVERY,
         resumed: bool = False,
         written: int = 0,
@@ -220,10 +215,8 @@ class Ledger(Instrument):
         self.probes = RandomProjections(seed)
         self.every = every
         self.due_step = every
-        self._projected = WeakKeyDictionary[FullUpdate, list[tuple[int, Sums, float]]]()
         self._record = record
         self._kept = kept
-        self._stepped = stepped
         self._exchanges: dict[tuple[int, bool], entries.ExchangeEntry] = {}
         """the latest, by peer and by whether this worker has started it"""
         self._updates: dict[tuple[int, int], entries.Updates] = {}  # the latest, by root and origin
@@ -233,9 +226,7 @@ class Ledger(Instrument):
     def attach(self, context: Context, slots: Slots) -> None:
         """Start to record the changes of the worker's state, `slots`."""
         kept = range(slots.chunks) if self._kept is None else self._kept
-        stepped = self._stepped
-        if stepped is None:
-            stepped = np.zeros((len(kept), PROBES))
+        stepped = np.zeros((len(kept), PROBES))
         self._context = context
         self._slots = slots
         self._accounts = ChunkAccounts(slots, self.probes, kept, stepped)
@@ -274,8 +265,8 @@ class Ledger(Instrument):
 
     # what the worker reports
 
-    def measured_step(self) -> AbstractContextManager[object]:
-        return self._step_meter
+    def measured_step(self, span: slice = slice(None)) -> AbstractContextManager[object]:
+        return self._step_meter.restrict_to(span)
 
     def on_steps(self, steps: int) -> None:
         """Log the expected and the actual state if a check is due, once the state is unlocked."""
@@ -294,41 +285,7 @@ class Ledger(Instrument):
     def on_overwrite(self, chunk: int, slot: int, difference: Array) -> None:
         self._accounts.on_overwrite(chunk, slot, difference)
 
-    def on_sparse(self, chunk: int, positions: Array, values: Array) -> None:
-        if chunk in self._accounts.kept:
-            self._accounts.on_overwrite(chunk, 0, self._dense_chunk(chunk, positions, values))
-
     def on_update(self, content: Content, check: int, positions: Array, values: Array) -> None:
-        added = [
-            self.probes(chunk, self._dense_chunk(chunk, positions[where], values[where]))
-            for chunk, where in self._slots.group_by_chunk(positions)
-            if chunk in self._accounts.kept
-        ]
-        self._record_update(content, check, float(np.linalg.norm(values)), added)
-
-    def on_dense(self, chunks: range, update: FullUpdate, factor: float) -> None:
-        for chunk, sums, norm in self._project(chunks, update):
-            self._accounts.add_step(chunk, 0, factor * sums, abs(factor) * norm)
-
-    def on_dense_update(
-        self, content: Content, check: int, chunks: range, update: FullUpdate, factor: float
-    ) -> None:
-        projected = self._project(chunks, update)
-        size = factor * math.hypot(*(norm for _, _, norm in projected))
-        self._record_update(content, check, size, [factor * sums for _, sums, _ in projected])
-
-    def _project(self, chunks: range, update: FullUpdate) -> list[tuple[int, Sums, float]]:
-        """Return each measured chunk of a dense update, with its projections and its norm."""
-        if update not in self._projected:
-            self._projected[update] = projected = []
-            for chunk in filter(self._accounts.kept.__contains__, chunks):
-                start = (chunk - chunks.start) * self._slots.chunk
-                values = update.values_in(start, start + self._slots.chunk, 1.0)
-                projected.append((chunk, self.probes(chunk, values), math.sqrt(values @ values)))
-        return self._projected[update]
-
-    def _record_update(self, content: Content, check: int, size: float, added: list[Sums]) -> None:
-        """Record an update of this `size`, with its projections in the measured chunks."""
         if self._closed:
             return
         key = content.root, content.origin
@@ -340,17 +297,10 @@ class Ledger(Instrument):
         entry.s = self._rounded_time_s
         entry.last = content.number
         entry.check = check
-        entry.size = Number(entry.size + size)
-        for sums in added:
-            entry.added += sums
+        entry.size = Number(entry.size + np.linalg.norm(values))
+        entry.added += project_scattered(positions, values)
         if content.number % UPDATES == 0:
             self._write(self._updates.pop(key))
-
-    def _dense_chunk(self, chunk: int, positions: Array, values: Array) -> Array:
-        """Return a chunk that has `values` at these `positions` of the vector, and else zeros."""
-        dense = np.zeros(self._slots.size(chunk), values.dtype)
-        dense[positions - self._slots.slice_of(chunk).start] = values
-        return dense
 
     def on_exchange(
         self, peer: int, peer_epoch: int, initiator: bool, seq: int, chunks: list[int]

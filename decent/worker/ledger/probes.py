@@ -26,6 +26,8 @@ WIDTH = 512
 So the rounding error is at most a few eps·‖v‖"""
 SHARE = 16
 """one chunk in this many is measured if measuring has to be cheap"""
+SCRAMBLE = 2_654_435_761
+"""an odd number with irregular bits"""
 
 Mode = Literal["auto"] | bool
 
@@ -43,6 +45,12 @@ def audited_chunks(mode: Mode, seed: int, values: int, chunk: int) -> tuple[int,
         return tuple(range(count))
     drawn = stream(seed, "ledger").permutation(count)[: -(-count // SHARE)]
     return tuple(sorted(drawn.tolist()))
+
+
+def project_scattered(positions: Array, values: Array) -> Sums:
+    """Return the sum of `values`, and their sum with signs that depend on their `positions`."""
+    signs = 1 - 2 * (np.bitwise_count(positions * SCRAMBLE) & 1).astype(np.int8)
+    return np.array([values.sum(), values @ signs])
 
 
 class RandomProjections:

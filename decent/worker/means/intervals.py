@@ -207,8 +207,7 @@ class PeriodicAveraging(AllReduceRounds):
         return self._chunks_of_fragment(number)[0] + number // self.fragments
 
     def _begin_fragment(self, number: int) -> None:
-        """Snapshot one fragment, and start its all-reduce. The caller holds the lock, so
-        the snapshot has no half-finished optimizer step."""
+        """Snapshot one fragment, and start its all-reduce."""
         if not self._may_begin_all_reduce(number):
             return
         chunks = self._chunks_of_fragment(number)
@@ -306,7 +305,7 @@ class PeriodicAveraging(AllReduceRounds):
         return 2 * (self._ended - self._began) > time - self._began
 
     def _check_result(self, reduction: TreeAllReduce) -> None:
-        """Apply a finished all-reduce to the parameters, as soon as the optimizer releases them."""
+        """Apply a finished all-reduce to the parameters."""
         if reduction.round in self._open and reduction.result is not None:
             action = partial(self._apply_mean, reduction, reduction.vector, reduction.result)
             self.context.deferred.run(("taken up", reduction.round), action, self.context.now_s)

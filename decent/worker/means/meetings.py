@@ -4,8 +4,6 @@ A *meeting* changes no worker's parameters, so the method trains as it would wit
 calls it, for its present step. The others take part when they have reached that step, whether or
 not their scripts ask for it. Gossip pauses meanwhile. If no step follows, its result is the final
 merge. The default method needs one only if its common model lacks much.
-
-The mean is summed in the buffer of earlier values, which training does not need while it waits.
 """
 
 import math
@@ -34,9 +32,13 @@ class Meetings(AllReduceRounds):
     progress: ProgressTracker
     weight: Callable[[], float]
     encoding: Callable[[], MeanEncoding]
+    exchanges: Callable[[], int] = lambda: 0
+    """counts the exchanges after which the parameters have to be read again"""
     _awaited: dict[int, float] = field(default_factory=dict)
     """rounds that peers have called, and the time at which this worker joins them at the latest"""
     _ended: set[int] = field(default_factory=set)  # rounds that are closed, or have left it out
+    _read_for: tuple[int, int] = -1, -1  # the round, and the count of `exchanges`
+    _is_reading = False
 
     @property
     def is_open(self) -> bool:
@@ -88,6 +90,8 @@ class Meetings(AllReduceRounds):
             if round <= present or has_stopped or latest_s <= self.context.now_s:
                 self._join(round)
         if not exchanging:
+            self._read_contribution()
+        if not (exchanging or self._is_reading):
             super().poll()
         closed = [round for round, meeting in self.items() if meeting.closed]
         self._ended.update(closed)
@@ -95,9 +99,26 @@ class Meetings(AllReduceRounds):
             if round not in (present, max(present, *closed)):
                 del self[round]
 
+    def _read_contribution(self) -> None:
+        """Have the store bring all to the host that an open meeting needs."""
+        if self._is_reading or not self.is_open or self._read_for == (max(self), self.exchanges()):
+            return
+        self._read_for = max(self), self.exchanges()
+        self._is_reading = True
+        self.context.read_model()
+        for meeting in self.values():
+            if not meeting.closed:
+                meeting.encoding.read_references()
+
+        def on_read() -> None:
+            self._is_reading = False
+
+        self.context.jobs.after(on_read)
+
     def next_s(self, exchanging: bool = False) -> float:
         """Return the time at which `poll` has to be called next."""
-        return min([math.inf if exchanging else super().next_s(), *self._awaited.values()])
+        is_waiting = exchanging or self._is_reading
+        return min([math.inf if is_waiting else super().next_s(), *self._awaited.values()])
 
     def receive(self, message: m.ReduceMessage, payload: Array | None) -> None:
         round = message.round

@@ -78,7 +78,7 @@ class AveragingMethod(ABC):
             components.context,
             components.graph,
             components.peers,
-            freeze=slots.settle_momentum if components.settings.merges_at_rest else slots.freeze,
+            freeze=self._fix_contribution,
             means=means,
             meetings=self.meetings,
             prepare=self.prepare_merge,
@@ -111,11 +111,21 @@ class AveragingMethod(ABC):
         self.means.expect_restored()
 
     def load_restored(self, vector: Array) -> None:
-        """Go on from a script's parameters, and forget what was under way. Hold the lock."""
+        """Go on from a script's parameters, and forget what was under way."""
         state = self.components.dynamics.initial(vector)
         self.slots.replace(state, self.context.time, self.context.keep_alive)
         self._expects_restored = False
         self.means.on_restored()
+
+    @property
+    def is_in_store(self) -> bool:
+        """Whether the exchanges run in the store, so that the slots need no parameters for them."""
+        return False
+
+    def undo_writes(self) -> None:
+        """Give the parameters the best values that are known here, because a script has
+        overwritten them."""
+        self.slots.on_replaced()
 
     def weight(self) -> float:
         """Return the weight of this worker's model in an exchange of gossip, or in a meeting."""
@@ -181,6 +191,14 @@ class AveragingMethod(ABC):
     @abstractmethod
     def depart(self, departure: Departure, within_s: float) -> None:
         """Begin to hand this worker's progress to its neighbours."""
+
+    def _fix_contribution(self) -> None:
+        """Leave the parameters in the slots as they are now, for the final merge."""
+        self.context.read_model_now()
+        if self.components.settings.merges_at_rest:
+            self.slots.settle_momentum()
+        else:
+            self.slots.freeze()
 
     def prepare_merge(self, merge: TreeAllReduce) -> None:
         """Set the weight, the compression and the outlier report of the final `merge`."""

@@ -116,6 +116,14 @@ class ContinuousMethod(AveragingMethod):
         super().on_ready()
         self.context.clock.skip_step_timing()
 
+    @property
+    def is_in_store(self) -> bool:
+        return True
+
+    def undo_writes(self) -> None:
+        if self.means.replica.complete:
+            self.means.replica.load_common_model()
+
     def next_use(self, next_contact: float) -> float:
         return max(self.means.sender.next_step, self.context.clock.steps + 1)
 
@@ -133,6 +141,9 @@ class ContinuousMethod(AveragingMethod):
         is_coarse = self.means.merges_coarsely
         if is_coarse or not self.context.limits.merges_whole:
             merge.encoding = CommonEncoding(replica=self.means.replica, unchanged=not is_coarse)
+        if is_coarse:
+            merge.encoding.read_references()
+            self.context.jobs.finish()
         merge.offered *= self._share
         if is_coarse or self.meetings.result is not None:
             self.context.stats.unsent_share = 0.0

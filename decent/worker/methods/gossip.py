@@ -1,5 +1,6 @@
 """The method `gossip`: exchanges in one bit, which `worker.gossip` implements."""
 
+from decent.schedule import takes_means
 from decent.worker.codes.tensors import Tensors
 from decent.worker.continuous.shares import relative_weight
 from decent.worker.gossip.exchanges import EdgeGossip
@@ -45,17 +46,15 @@ class GossipMethod(WholeModels):
     _has_weights = True
 
     def __init__(self, components: WorkerComponents) -> None:
-        self._screen = StepScreen(
-            components.context, components.mixer.slots.array[0], components.progress
-        )
+        self._screen = StepScreen(components.context, components.progress)
         self._skipped_steps = 0
         gossip = EdgeGossip(
             components.context,
             components.mixer,
             components.peers,
-            self._checked_weight,
+            self.weight,
             self._is_resting,
-            self._screen.exchanging,
+            self._screen,
             components.wait,
             Tensors(components.settings.shapes),
         )
@@ -64,6 +63,7 @@ class GossipMethod(WholeModels):
         self._encoding = EdgeEncoding(gossip=gossip)
         super().__init__(components, gossip, self._encoding)
         self.events = GossipEvents(gossip, self.reductions, lambda: self.is_joining)
+        self.meetings.exchanges = lambda: gossip.mixed
 
     def start(self) -> None:
         if not self.is_joining:
@@ -107,11 +107,6 @@ class GossipMethod(WholeModels):
             if values is not None:
                 self.download.receive(message, values)
 
-    def _checked_weight(self) -> float:
-        """Return the weight of the present parameters, after a look at the latest steps."""
-        self._screen.check()
-        return self.weight()
-
     def _weight_factor(self) -> float:
         return relative_weight(self.components.progress, self.context.limits.weighs_by_speed)
 
@@ -134,8 +129,26 @@ class GossipMethod(WholeModels):
     def next_use(self, next_contact: float) -> float:
         return self.context.clock.steps + 1 if self.exchanges.has_work else next_contact
 
+    @property
+    def is_in_store(self) -> bool:
+        return not takes_means(self.components.schedule)
+
+    def undo_writes(self) -> None:
+        """Load the z of the busiest edge, which is the nearest to the parameters."""
+        edges = [each for each in self.exchanges.edges.values() if each.model.is_settled]
+        edge = max(edges, key=lambda each: each.round_step, default=None)
+        if edge is not None and edge.model.z.exists:
+            edge.model.z.load()
+            self._screen.begin()
+
+    def _fix_contribution(self) -> None:
+        self._encoding.read_references()
+        super()._fix_contribution()
+
     def prepare_merge(self, merge: TreeAllReduce) -> None:
         super().prepare_merge(merge)
         merge.encoding = self._encoding
-        if not self._checked_weight() and self._screen.is_outvoted:
+        self._screen.check()
+        self.context.jobs.finish()
+        if not self.weight() and self._screen.is_outvoted:
             merge.offered = 0.0

@@ -26,8 +26,10 @@ class MeanModel:
         return 0 if self._meetings.result is None else step
 
     def spans(self) -> Iterator[tuple[int, Array]]:
-        """Yield each span of the model with its start."""
+        """Yield each span of the model with its start. Call this only while training waits."""
         result = self._meetings.result
+        if result is None:
+            self._meetings.context.read_model_now()
         vector = self._meetings.parameters if result is None else result
         for start in range(0, vector.size, MAX_SPAN):
             yield start, vector[start : start + MAX_SPAN]

@@ -63,7 +63,7 @@ def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[
         state.optimizers,
         state.progress.own_steps,
         while_waiting,
-        state.group.access,
+        state.group.parameters,
     )
     state.session = session
     if session.warnings:

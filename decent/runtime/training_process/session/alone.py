@@ -2,6 +2,7 @@
 
 import copy
 import math
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -12,7 +13,7 @@ from torch import distributed, nn
 from decent.files.records import WorkerStatus
 from decent.model.run_adapters import merge_adapters
 from decent.model.vector import Layout, Vector, load_vector, to_vector
-from decent.runtime.shared.locks import LockWaits
+from decent.runtime.training_process.jobs.runner import JobTimes
 from decent.runtime.training_process.session.reports import Reports
 from decent.runtime.training_process.session.sites import SiteMemos
 from decent.runtime.world import World
@@ -28,8 +29,8 @@ class Session:
 
     joined = False
     """whether a communicator exchanges the parameters with peers"""
-    waits = LockWaits()
-    """how long the steps have waited for the communicator"""
+    waits = JobTimes()
+    """how long the steps have waited for the exchanges' jobs"""
     notes: Sequence[str] = ()
     """warnings about parameters and optimizers"""
     factors_off: float | None = None
@@ -66,7 +67,11 @@ class Session:
         """Count a local step. With `thorough`, check model and communicator too."""
 
     def sync(self) -> None:
-        """Synchronise the model with the parameter vector that is exchanged with peers."""
+        """Give the model the peers' changes that have come. Call this only between two steps."""
+
+    def pause(self, seconds: float) -> None:
+        """Let about this time pass between two steps, in which the exchanges go on."""
+        time.sleep(seconds)
 
     def end_training(self) -> dict[str, Any]:
         """Synchronise the model after the last step, and return warnings for result.json.

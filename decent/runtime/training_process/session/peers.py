@@ -19,19 +19,16 @@ from decent.learning import disagreement
 from decent.learning.optimizer import check_step_size
 from decent.learning.site_norms import SiteNorms, needs_site_norms
 from decent.model.inventory import ParameterInventory
-from decent.model.kept_weights import KeptWeights, curvature_error
+from decent.model.kept_weights import curvature_error
 from decent.model.run_adapters import has_adapters
-from decent.model.vector import Vector, load_vector, to_vector
+from decent.model.vector import Vector
 from decent.runtime.shared import answers, commands
 from decent.runtime.shared.communicator_process import CommunicatorProcess, CommunicatorSpec
-from decent.runtime.shared.locks import TrainingLock, TurnCounter
-from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.shared.waiting import IF_STUCK
-from decent.runtime.training_process import async_model_sync, common_start
-from decent.runtime.training_process.async_model_sync import AsyncModelSync
-from decent.runtime.training_process.model_sync import ATTACHED_SHARE, ModelSync, SpanLock
+from decent.runtime.training_process import common_start
+from decent.runtime.training_process.jobs.model import StoredModel
+from decent.runtime.training_process.jobs.runner import JobRunner
 from decent.runtime.training_process.optimizer_hooks import OptimizerHooks
-from decent.runtime.training_process.parameters.learnable import ParameterAccess
 from decent.runtime.training_process.session.alone import Session
 from decent.runtime.training_process.session.common_model import CommonModelAccess
 from decent.runtime.training_process.session.means import Means
@@ -40,9 +37,9 @@ from decent.runtime.training_process.session.sites import SiteMemos
 from decent.runtime.training_process.session.steps import StepEnd
 from decent.runtime.world import World
 from decent.schedule import Continuous
+from decent.store import Parameters
 from decent.transport import configured
 from decent.worker import CheckpointSpan, Limits
-from decent.worker.ledger.probes import RandomProjections, StepMeter
 from decent.worker.memos import ReceivedMemo
 
 ANSWER_S = 30.0
@@ -53,30 +50,13 @@ COPY_S = 5.0
 """time in which the parameters of any model reach the communicator"""
 
 
-def _make_locks(spec: CommunicatorSpec, shared: SharedState) -> tuple[TrainingLock, SpanLock]:
-    """Return training's lock, and a way to hold it while only a span of the vector changes."""
-    if spec.audited_chunks is None:
-        lock = TrainingLock(shared.fd, TurnCounter(shared) if spec.record else None)
-        return lock, lambda span: lock
-    projections = RandomProjections(spec.settings.seed)
-    chunk = spec.settings.limits.chunk
-    meter = StepMeter(shared.state[0], chunk, spec.audited_chunks, projections, shared.step_sums)
-    lock = TrainingLock(shared.fd, TurnCounter(shared) if spec.record else meter)
-
-    @contextmanager
-    def lock_span(span: slice) -> Iterator[None]:
-        with lock.holding_lock_only(), meter.restrict_to(span):
-            yield
-
-    return lock, lock_span
-
-
 class PeerSession(Session):
     """The session of a worker that exchanges parameters with peers through a communicator.
 
     `spec` names the neighbours, and `steps` is the number of local steps done so far.
 
-    `meanwhile` is called repeatedly while this process waits. `access` is described in `ModelSync`.
+    `meanwhile` is called repeatedly while this process waits. Several processes that train one
+    worker together have their own `parameters`.
     """
 
     joined = True
@@ -90,15 +70,14 @@ class PeerSession(Session):
         optimizers: list[Optimizer],
         steps: int,
         meanwhile: Callable[[], None],
-        access: ParameterAccess | None = None,
+        parameters: Parameters | None = None,
     ) -> None:
         check_step_size(spec.dynamics, optimizers)
         for optimizer in optimizers:
             if isinstance(optimizer, torch.optim.LBFGS):
                 raise curvature_error(optimizer)
         system = system_on(with_schedule(spec.dynamics, spec.schedule), spec.topology)
-        has_residual = bool(system.residual.any())
-        if has_residual and access is not None:
+        if system.residual.any() and parameters is not None:
             raise ConfigError(
                 f"dynamics {spec.dynamics.name!r} changes gradients, which is not possible if "
                 "several processes train a worker",
@@ -111,44 +90,23 @@ class PeerSession(Session):
         self._first_step = steps
         """the local steps before it began in this process"""
         self.shared = shared = spec.shared_state()
-        self._lock, lock_span = _make_locks(spec, shared)
-        every_step = spec.record or has_residual
-        copies = async_model_sync.copies_for(inventory, access is not None)
-        if copies is None:
-            self._model_sync = ModelSync(inventory, shared, lock_span, access, every_step)
-        else:
-            every_step = every_step or access is not None  # other processes do not see the demand
-            self._model_sync = AsyncModelSync(
-                inventory, shared, lock_span, copies, access, every_step=every_step
-            )
-        self._model_sync.kept_weights = KeptWeights(optimizers)
-        if world.is_attached:
-            self._model_sync.max_share = ATTACHED_SHARE
-            if len(optimizers) == 1:
-                self._model_sync.use_one_pass()
+        self._stored = model = StoredModel(inventory, optimizers, parameters)
+        model.read_finite_into(shared.state[0])
         is_continuous = isinstance(spec.schedule, Continuous)
         # With the default method it is nearly the merged model, and a large one is slow to write.
         is_large = shared.state[0].nbytes > configured.WHOLE_MERGE_BYTES[False]
         self.saves_own_model = not (is_continuous and is_large)
         uses_writes = system.at_means or is_continuous
         if uses_writes and not spec.record:  # a replay could not repeat when they are seen
-            self._model_sync.watch_writes()
-        self._hooks = OptimizerHooks(
-            inventory,
-            optimizers,
-            self._model_sync,
-            shared,
-            self._lock,
-            has_residual,
-            warns=not world.is_attached,
-        )
-        self.waits = self._lock.waits
-        self.notes = self._hooks.notes
+            model.watch_writes()
 
-        # The communicator loads and times its kernels while the models are compared.
+        # The communicator starts while the models are compared.
         undecided = replace(spec, adopts=None)
         self.communicator = CommunicatorProcess(undecided, shared, meanwhile, world.lock)
         try:
+            is_one_pass = world.is_attached and len(optimizers) == 1
+            self._jobs = JobRunner(spec, shared, self.communicator, model, is_one_pass)
+            self._hooks = OptimizerHooks(inventory, optimizers, self._jobs, not world.is_attached)
             comparison = common_start.compare_with_first_worker(
                 world, inventory, disagreement.describe_setup(optimizers), shared, meanwhile
             )
@@ -164,21 +122,20 @@ class PeerSession(Session):
         self._spec = replace(spec, adopts=comparison.adopts)
         shared.begin(steps)
         self.communicator.send(commands.BeginTraining(comparison.adopts))
-        common = shared, self.communicator, self._model_sync
-        self.step_end = StepEnd(world, self.limits, *common, self._hooks, self._lock)
-        self.common_model = CommonModelAccess(world, self._spec, *common, self._lock, meanwhile)
+        self.communicator.run_jobs = self._jobs.serve
+        self._jobs.begin()
+        self.waits = self._jobs.times
+        self.notes = self._hooks.notes
+        common = shared, self.communicator, self._jobs
+        self.step_end = StepEnd(world, self.limits, *common, self._hooks)
+        self.common_model = CommonModelAccess(world, self._spec, *common, meanwhile)
         self._means = Means(world, shared, self.communicator)
         self.reports = PeerReports(shared, self.communicator)
         if world.config.work.data == "private":
             self.sites = sites = SiteMemos(spec, shared, self.communicator)
-            if access is None and needs_site_norms(self._model, world.config):
+            if parameters is None and needs_site_norms(self._model, world.config):
                 sites.norms = SiteNorms(self._model, sites.statistics, lambda: sites.share)
         self._hooks.register()
-
-    def _copy_to_model(self) -> None:
-        """Copy the vector, which the communicator has changed, to the model."""
-        with self._lock.holding_lock_only():
-            self._model_sync.copy_to_model()
 
     def start(self) -> answers.CommunicatorReady:
         """Wait for the neighbours, and return the steps at which training begins.
@@ -193,8 +150,6 @@ class PeerSession(Session):
         self._began_s = self._now_s()
         self._first_step = ready.steps
         self.shared.begin(ready.steps)
-        if self._world.span is not None or self._world.rejoins or self._spec.adopts:
-            self._copy_to_model()
         if self._spec.adopts:
             say(
                 f"worker {self._world.me}: its initial parameters differed from worker 0's, which "
@@ -204,7 +159,7 @@ class PeerSession(Session):
 
     @property
     def lr_factor(self) -> float:
-        return self._model_sync.lr_factor
+        return self._stored.store.rate_factor
 
     def tell_values(self, values: Mapping[str, float]) -> None:
         numbers = {name: float(value) for name, value in values.items()}
@@ -226,14 +181,26 @@ class PeerSession(Session):
             self.sites.norms.meet(abs(self.common_model.met_step), self.limits.silent_s)
 
     def sync(self) -> None:
-        self._model_sync.sync()
+        self._jobs.serve()
+
+    def pause(self, seconds: float) -> None:
+        self._jobs.pause(seconds)
+
+    def run_jobs_if_aside(self) -> None:
+        """Let the exchanges go on at any point of the script, if they do not use its model."""
+        if self._stored.aside is not None:
+            self._jobs.serve()
 
     def end_training(self) -> dict[str, Any]:
         steps = self.shared.steps - self._first_step
-        copied = max(0, self._model_sync.copied_step - self._first_step)
+        copied = max(0, self._stored.store.looked_at - self._first_step)
         shared = self.shared.counters()["shared_steps"] - self._first_step
-        self._model_sync.sync()
-        if not self._model_sync.transfer.model_changed:
+        self._stored.learnable.check()
+        if not self.common_model.has_ended:
+            self.common_model.restore_own_changes()
+        elif self._stored.aside is not None:
+            self._stored.load(self._stored.aside)
+        if not self._stored.has_changed():
             is_expected = steps >= MANY_STEPS and self._world.config.script.is_set
             return {"unchanged": True} if is_expected else {}
         lacking_s = (self._now_s() - self._began_s) * (shared - copied) / max(1, steps)
@@ -247,22 +214,21 @@ class PeerSession(Session):
     def checkpoint[T](
         self, copy: Callable[[], T], last: CheckpointSpan
     ) -> tuple[T, CheckpointSpan | None]:
-        self.communicator.send(commands.TakeCheckpoint())
-        return copy(), self.communicator.wait_for(answers.Checkpoint, ANSWER_S).span
+        answer = self.communicator.ask(commands.TakeCheckpoint(), answers.Checkpoint, ANSWER_S)
+        return copy(), answer.span
 
     def merge(self, weight: float, keep_own: Callable[[], None]) -> tuple[list[int], float]:
         self._hooks.check_trained()
-        if not self._spec.record:  # a replay repeats each synchronisation
-            self.common_model.end_without_model(drops_rest=False)
+        self.communicator.send(commands.LendBase())
         self._means.begin_merge(weight)
-        self._copy_to_model()
+        self._stop_jobs()
         vector = self.shared.state[0]
-        layout = self._model_sync.layout
+        self._stored.load(vector)
+        layout = self._stored.layout
         own = vector.copy() if has_adapters(layout) else vector
-        keep_own()  # the model may be a view of the vector, which the result replaces
+        keep_own()
         merge = self._means.end_merge()
-        self._model_sync.replace_parameters(self._with_adapters(layout, vector, own, merge.weight))
-        self._stop_sync()
+        self._stored.load(self._with_adapters(layout, vector, own, merge.weight))
         return merge.among, merge.weight
 
     @contextmanager
@@ -271,14 +237,14 @@ class PeerSession(Session):
             yield
             return
         common = self.common_model.copy(self.reports.latest)
-        own = to_vector(self._model)
-        with self._model_sync.changing_model():
-            load_vector(self._model, common)
+        is_nested = self._stored.aside is not None
+        self._stored.set_aside()
+        self._stored.load(common)
         try:
             yield
         finally:
-            with self._model_sync.changing_model():
-                load_vector(self._model, own)
+            if not is_nested:
+                self._stored.take_back()
 
     @property
     def limits(self) -> Limits:
@@ -287,7 +253,7 @@ class PeerSession(Session):
 
     @property
     def communicator_cpu_s(self) -> float:
-        return self.shared.cpu_ms / 1000
+        return self.shared.cpu_ms / 1000 + self.waits.total_s
 
     def exchange(
         self, outgoing: Mapping[int, bytes], senders: Sequence[int], label: int
@@ -315,19 +281,18 @@ class PeerSession(Session):
         """Return the peers' memos that have come since the last call."""
         return self.communicator.ask(commands.AskForMemos(), answers.ReceivedMemos).memos
 
-    def shared_parameters(self) -> dict[int, torch.Tensor]:
-        """Return each parameter's values in the shared vector, by the parameter's `id`."""
-        layout = self._model_sync.layout
-        parameters = self._model_sync.parameters.values()
-        found = zip(parameters, layout.flat_views(self.shared.state[0]), layout.shapes, strict=True)
+    def own_parameters(self) -> dict[int, torch.Tensor]:
+        """Return this worker's own values after `end_without_model`, by the parameter's `id`."""
+        model = self._stored
+        assert model.aside is not None
+        views = model.layout.flat_views(model.aside)
+        found = zip(model.learnable.ordered, views, model.layout.shapes, strict=True)
         return {id(each): torch.from_numpy(flat).view(shape) for each, flat, shape in found}
 
     def leave(self, within_s: float) -> list[int]:
         self.common_model.restore_own_changes()
-        self._model_sync.sync()
         left = self.communicator.ask(commands.Leave(within_s), answers.Left, within_s + ANSWER_S)
-        self._copy_to_model()
-        self._stop_sync()
+        self._stop_jobs()
         return left.reached
 
     def remember_model(self) -> None: ...
@@ -379,11 +344,11 @@ class PeerSession(Session):
         return time.perf_counter() - self._world.origin_s
 
     def close(self) -> dict[str, Any]:
-        self._stop_sync()
+        self._stop_jobs()
         if self.sites and self.sites.norms:
             self.sites.norms.close()
         return self.communicator.close()
 
-    def _stop_sync(self) -> None:
+    def _stop_jobs(self) -> None:
         self._hooks.close()
-        self._model_sync.close()
+        self._jobs.close()

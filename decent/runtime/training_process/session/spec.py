@@ -16,9 +16,11 @@ from decent.topology import Topology
 from decent.transport import configured
 
 SPARING = 0.2
-"""the effort of a communicator that takes its time from a script which should end sooner"""
+"""the share of its time that a script which should end sooner gives to the exchanges"""
 LEAST_EFFORT = 0.04
-"""of such a communicator, for each thread that trains on the CPU"""
+"""the least such share, for each thread that trains on the CPU"""
+ATTACHED_COPY_SHARE = 0.05
+"""An unchanged script needs prompt exchanges to train as alone, so copies may take more time."""
 
 
 def spare_cores(world: World, trains_on_cpu: bool) -> int:
@@ -66,9 +68,11 @@ def communicator_spec(
     if limits.sites and not world.here:  # all workers are this launcher's
         limits = replace(limits, sites=replace(limits.sites, may_return=False))
     has_own_core = world.is_simulated or spare_cores(world, trains_on_cpu) > 0
-    if world.is_attached and not (limits.sites or has_own_core):
+    if not (limits.sites or world.is_simulated):
         least = LEAST_EFFORT * torch.get_num_threads() if trains_on_cpu else SPARING
-        limits = replace(limits, effort=SPARING, least_effort=least)
+        limits = replace(limits, job_share=SPARING, least_effort=least)
+    if world.is_attached and not (limits.sites or has_own_core):
+        limits = replace(limits, effort=SPARING)
     links = Network.of(config, topology) if world.is_simulated else None
     return CommunicatorSpec(
         me=world.me,
@@ -94,6 +98,6 @@ def communicator_spec(
         rejoins=world.rejoins,
         here=world.here,
         returns=world.returns,
-        threads=1 if runtime.record else max(1, spare_cores(world, trains_on_cpu)),
+        copy_share=ATTACHED_COPY_SHARE if world.is_attached else CommunicatorSpec.copy_share,
         links=links,
     )

@@ -1,13 +1,12 @@
-"""End a local step: synchronise the model, count the step, and wait where that pays."""
+"""End a local step: run the jobs, count the step, and wait where that pays."""
 
 import time
-from collections import deque
 from collections.abc import Callable
 
 from decent.runtime.shared.communicator_process import CommunicatorProcess
-from decent.runtime.shared.locks import TrainingLock
 from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training_process.model_sync import ModelSync
+from decent.runtime.training_process.first_batch import is_capturing_cuda_graph
+from decent.runtime.training_process.jobs.runner import JobRunner
 from decent.runtime.training_process.optimizer_hooks import OptimizerHooks
 from decent.runtime.world import World
 from decent.worker import Limits
@@ -28,33 +27,27 @@ class StepEnd:
         limits: Limits,
         shared: SharedState,
         communicator: CommunicatorProcess,
-        model_sync: ModelSync,
+        jobs: JobRunner,
         hooks: OptimizerHooks,
-        lock: TrainingLock,
     ) -> None:
         self._world = world
         self._limits = limits
         self._shared = shared
         self._communicator = communicator
-        self._model_sync = model_sync
+        self._jobs = jobs
         self._hooks = hooks
-        self._lock = lock
         self.overlap_s = 0.0
         """the time in each step that the host and a GPU work in parallel, unless it waits"""
         self.keeps_waiting: Callable[[float], bool] = lambda waited_s: True
         """is called while a site waits for the others, and returns False to end that wait"""
-        self._copying_s = deque[float](maxlen=3)
-        """what the latest waits for peers have cost in copies of the model"""
 
     def run(self, thorough: bool) -> None:
         """Count a local step. With `thorough`, check model and communicator too."""
-        if self.waits_for_peers:
-            self._step_with_peers(thorough)
-        else:
-            self._model_sync.step(thorough)
-            self._count_step()
-            if self._limits.keeps_ratio or self._limits.sites:
-                self._wait_for_exchanges()
+        waits = self.waits_for_peers or self._limits.keeps_ratio or self._limits.sites
+        self._jobs.end_step(thorough)
+        self._count_step()
+        if waits:
+            self._wait_for_exchanges()
         if not self._world.is_attached:  # whose workers keep together by `worker.parts`
             self._wait_for_communicator()
         if thorough:
@@ -62,7 +55,7 @@ class StepEnd:
 
     def _count_step(self) -> None:
         self._hooks.count_step()
-        self._shared.pause_us = 1e6 * (min(self._copying_s, default=0.0) + self.overlap_s)
+        self._shared.pause_us = 1e6 * self.overlap_s
         if self._shared.count_step(time.perf_counter() - self._world.origin_s):
             self._communicator.wake()
 
@@ -74,21 +67,7 @@ class StepEnd:
     @property
     def waits_for_peers(self) -> bool:
         """True if the current step will wait for its exchanges (see `worker.step_wait`)."""
-        return self._shared.wait_us > 0 and self._model_sync.can_hand_over
-
-    def _step_with_peers(self, thorough: bool) -> None:
-        """End a step, and give the model the result of its exchanges if that comes in time."""
-        shared = self._shared
-        if thorough:
-            self._model_sync.learnable.check()
-        copying_s = self._model_sync.hand_over_step()
-        self._count_step()
-        self._wait_for_exchanges()
-        start_s = time.perf_counter()
-        if shared.mixed_step == shared.steps:
-            with self._lock.holding_lock_only():
-                self._model_sync.copy_to_model()
-        self._copying_s.append(copying_s + time.perf_counter() - start_s)
+        return self._shared.wait_us > 0 and not (self._jobs.is_closed or is_capturing_cuda_graph())
 
     def _wait_for_exchanges(self) -> None:
         shared = self._shared
@@ -97,7 +76,8 @@ class StepEnd:
             waited_s = time.perf_counter() - start_s
             if not self._may_wait_longer(waited_s):
                 break
-            time.sleep(min(LONGEST_POLL_S, max(POLL_S, waited_s / 100)))
+            self._jobs.pause(min(LONGEST_POLL_S, max(POLL_S, waited_s / 100)))
+        self._jobs.serve(looks=self._world.config.runtime.record)  # a replay knows only whole runs
 
     def _may_wait_longer(self, waited_s: float) -> bool:
         shared = self._shared
@@ -105,8 +85,6 @@ class StepEnd:
             return waited_s <= 1e-6 * shared.wait_us  # 0 if nobody is awaited
         if waited_s > LONGEST_POLL_S:
             self._communicator.check()
-            if (shared.copied < shared.wanted.clip(max=shared.steps)).any():
-                self._model_sync.sync()  # the others may wait for a mean that needs it
         return self.keeps_waiting(waited_s)
 
     def _wait_for_communicator(self) -> None:

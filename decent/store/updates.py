@@ -1,0 +1,299 @@
+"""Add the vectors of messages to a reference and to the parameters.
+
+All devices have to compute the same integers. Signs need only integer arithmetic. The products of
+factors are exact in float32, whatever the order of their sums, and their operands are exact even in
+bfloat16, so no setting of the precision changes them.
+"""
+
+from collections.abc import Sequence
+from itertools import groupby
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from decent.store.parameters import Parameters
+from decent.store.reference import INT32, Reference
+from decent.store.workspace import ROW, padded
+from decent.worker.codes.vectors import UNIT, DenseVector, Factors, FactorVector, SparseVector
+from decent.worker.jobs import Term
+from decent.worker.slots import Array
+from decent.worker.wire.messages import GROUP
+
+EXACT_IN_BFLOAT16 = 256
+"""bfloat16 has all integers up to this one."""
+FOR_REFERENCE, FURTHER = 0, 1
+"""The two sums of an update: what the reference gets, and what the parameters get beyond that."""
+
+
+def multiples_of(term: Term) -> tuple[float, float]:
+    """Return the multiples of a term's vector in the two sums."""
+    return term.multiple, term.factor / UNIT - term.multiple
+
+
+def kind_of(terms: Sequence[Term]) -> tuple[object, ...]:
+    """Return what has to be equal for neighbouring pieces to get their `terms` together."""
+    full = _full_terms(terms)
+    largest = sum(sum(map(abs, multiples_of(each))) * each.vector.largest for each in full)
+    return largest > INT32 / 2, *map(_code_of, full)
+
+
+def _code_of(term: Term) -> int:
+    return term.vector.bits if isinstance(term.vector, DenseVector) else 0
+
+
+def _full_terms(terms: Sequence[Term]) -> list[Term]:
+    """Return the terms that are not sparse. Those that count in both sums come last."""
+    full = [each for each in terms if not isinstance(each.vector, SparseVector)]
+    return sorted(full, key=lambda each: (bool(multiples_of(each)[FURTHER]), _code_of(each)))
+
+
+class _Signs(NamedTuple):
+    """One dense term of each piece: codes [rows, 1, GROUP], and for each sum the scales or None."""
+
+    bits: int
+    codes: Tensor
+    scales: list[Tensor | None]
+
+
+class _Products(NamedTuple):
+    """One term in factors of each piece. A block has its span, operands and two scales."""
+
+    blocks: list[tuple[slice, Tensor | None, Tensor, tuple[float, ...]]]
+
+
+class Update:
+    """The `terms` of neighbouring `pieces` of a reference, which are of one `kind_of`."""
+
+    def __init__(
+        self, reference: Reference, pieces: range, terms: Sequence[Sequence[Term]]
+    ) -> None:
+        self._reference = reference
+        self._pieces = pieces
+        self._space = reference.workspace
+        self._span = reference.span_of(pieces)
+        self.size = self._span.stop - self._span.start
+        self._starts = [reference.spans[each].start - self._span.start for each in pieces]
+        self._dtype = torch.int64 if kind_of(terms[0])[0] else torch.int32
+        self._signs: list[_Signs] = []
+        self._products: list[_Products] = []
+        layers = [*zip(*map(_full_terms, terms), strict=True)]
+        for is_dense, alike in groupby(sorted(layers, key=_is_dense), _is_dense):
+            if is_dense:
+                self._signs = self._upload_signs([*alike])
+            else:
+                self._products = [*map(self._upload_factors, alike)]
+        self._sparse = [
+            (start, each)
+            for start, own in zip(self._starts, terms, strict=True)
+            for each in own
+            if isinstance(each.vector, SparseVector) and each.vector.positions.size
+        ]
+        self._changes_parameters = any(each.factor for own in terms for each in own)
+        self._masks_of: _Signs | None = None  # what the second scratch buffer holds
+
+    @property
+    def may_be_tiled(self) -> bool:
+        return not (self._products or self._sparse)
+
+    def apply(self, parameters: Parameters) -> None:
+        """Add the terms to the reference and to the `parameters`."""
+        integers = self._reference.integers(self._pieces)
+        self._add_sparse_integers(integers)
+        is_tiled = self.may_be_tiled and parameters.may_be_tiled
+        for tile in self._space.tiles(self.size) if is_tiled else [slice(0, self.size)]:
+            total = self._sum(tile, FOR_REFERENCE, None)
+            if total is not None:
+                integers[tile] += total[: tile.stop - tile.start]
+            if self._changes_parameters:
+                values = self._in_floats(tile, self._sum(tile, FURTHER, total), parameters.dtype)
+                parameters.add(self._span.start + tile.start, values, UNIT)
+
+    def change_of_parameters(self, tile: slice, dtype: torch.dtype) -> Tensor:
+        """Return what `apply` would add to a `tile` of them, in units, in scratch buffer 1."""
+        total = self._sum(tile, FURTHER, self._sum(tile, FOR_REFERENCE, None))
+        return self._in_floats(tile, total, dtype)
+
+    # the sums
+
+    def _sum(self, tile: slice, which: int, total: Tensor | None) -> Tensor | None:
+        """Add one of the two sums to `total`, which is in scratch buffer 0. None stands for 0."""
+        size = padded(tile.stop - tile.start)
+        groups = slice(tile.start // GROUP, (tile.start + size) // GROUP)
+        if which == FOR_REFERENCE:
+            self._masks_of = None
+        in_turn = self._signs if which == FOR_REFERENCE else self._signs[::-1]
+        layers = [(each, s[groups]) for each in in_turn if (s := each.scales[which]) is not None]
+        if layers:
+            # A sign is 1 + 2·mask, where the mask is −1 for a set bit.
+            ones = layers[0][1]
+            if len(layers) > 1:
+                ones = torch.stack([scales for _, scales in layers]).sum(0, dtype=self._dtype)
+            if total is None:
+                total = self._space.scratch(0, size, self._dtype)
+                total.view(-1, GROUP).copy_(ones)
+            else:
+                total.view(-1, GROUP).add_(ones)
+            for layer, scales in layers:
+                self._add_masks(total, layer, scales, tile.start)
+        for products in self._products:
+            if any(scales[which] for *_, scales in products.blocks):
+                total = self._add_products(total, products, which)
+        return total
+
+    def _add_masks(self, total: Tensor, layer: _Signs, scales: Tensor, start: int) -> None:
+        shape = -1, 32 // layer.bits, GROUP
+        first = start * layer.bits // ROW
+        codes = layer.codes[first : first + len(total) * layer.bits // ROW]
+        masks = self._space.scratch(1, len(total), torch.int32).view(shape)
+        for bit in range(layer.bits):
+            if self._masks_of is not layer:
+                shifts = self._space.to_sign_bit[bit :: layer.bits]
+                torch.bitwise_left_shift(codes, shifts, out=masks).clamp_(-1, 0)
+            total.view(shape).addcmul_(masks, scales.view(*shape[:2], 1), value=2 - bit)
+            self._masks_of = layer if layer.bits == 1 else None
+
+    def _add_products(self, total: Tensor | None, products: _Products, which: int) -> Tensor:
+        self._masks_of = None
+        floats = self._space.scratch(1, self.size, torch.float32)
+        views = [floats[span] for span, *_ in products.blocks]
+        rows = []
+        for view, (_, left, right, _) in zip(views, products.blocks, strict=True):
+            if left is None:
+                rows.append((view, right))
+            else:
+                torch.mm(left, right, out=view.view(len(left), -1))
+        if rows:
+            targets, sources = zip(*rows, strict=True)
+            torch._foreach_copy_(targets, sources)
+        torch._foreach_mul_(views, [scales[which] for *_, scales in products.blocks])
+        floats.round_()
+        if total is None:
+            total = self._space.scratch(0, padded(self.size), self._dtype)
+            total[: self.size] = floats
+        elif self._dtype == torch.int32:
+            total[: self.size] += floats.view(torch.int32).copy_(floats)
+        else:
+            total[: self.size] += floats.long()
+        return total
+
+    def _in_floats(self, tile: slice, total: Tensor | None, dtype: torch.dtype) -> Tensor:
+        """Return `total` and the sparse terms' share of the parameters, in scratch buffer 1."""
+        self._masks_of = None
+        values = self._space.scratch(1, tile.stop - tile.start, dtype)
+        if total is None:
+            values.zero_()
+        else:
+            values.copy_(total[: len(values)])
+        self._add_sparse(values, [each.factor / UNIT for _, each in self._sparse])
+        return values
+
+    def _add_sparse_integers(self, integers: Tensor) -> None:
+        self._add_sparse(integers, [each.multiple for _, each in self._sparse])
+
+    def _add_sparse(self, target: Tensor, multiples: Sequence[float]) -> None:
+        positions = []
+        values = []
+        for (start, term), multiple in zip(self._sparse, multiples, strict=True):
+            assert isinstance(term.vector, SparseVector)
+            if multiple:
+                positions.append(term.vector.positions + start)
+                values.append(_times(term.vector.integers, multiple, target.dtype))
+        if positions:
+            arrays = np.concatenate(positions), np.concatenate(values)
+            target.index_add_(0, *self._space.upload(arrays))
+
+    # from the host to the device
+
+    def _upload_signs(self, layers: Sequence[Sequence[Term]]) -> list[_Signs]:
+        size = padded(self.size)
+        arrays = []
+        kept = [self._own_codes(layer) for layer in layers]
+        for layer, own in zip(layers, kept, strict=True):
+            vectors = [each.vector for each in layer if isinstance(each.vector, DenseVector)]
+            if own is None:
+                arrays.append(_join([each.codes for each in vectors], size * vectors[0].bits // 32))
+            for multiples in zip(*map(multiples_of, layer), strict=True):
+                if any(multiples):
+                    pairs = zip(vectors, multiples, strict=True)
+                    scales = [_times(each.scales, factor, self._dtype) for each, factor in pairs]
+                    arrays.append(_join(scales, size // GROUP))
+        uploaded = iter(self._space.upload(arrays))
+        found = []
+        for layer, own in zip(layers, kept, strict=True):
+            codes = next(uploaded) if own is None else own
+            counts = map(any, zip(*map(multiples_of, layer), strict=True))
+            for_sums = [next(uploaded).view(-1, 1) if each else None for each in counts]
+            found.append(_Signs(_code_of(layer[0]), codes.view(-1, 1, GROUP), for_sums))
+        return found
+
+    def _own_codes(self, layer: Sequence[Term]) -> Tensor | None:
+        """Return the codes of these terms if the device still has them all."""
+        parts = []
+        for piece, term in zip(self._pieces, layer, strict=True):
+            own = self._reference.own_codes.get(piece)
+            if own is None or own.made_by != getattr(term.vector, "made_by", 0):
+                return None
+            parts.append(own.codes)
+        return torch.cat(parts)
+
+    def _upload_factors(self, layer: Sequence[Term]) -> _Products:
+        arrays = []
+        blocks = []
+        for start, term in zip(self._starts, layer, strict=True):
+            assert isinstance(term.vector, FactorVector)
+            for block, factors in zip(term.vector.blocks, term.vector.factors, strict=True):
+                span = slice(start + block.start, start + block.start + block.size)
+                scales = (float(np.float32(factors.scale * each)) for each in multiples_of(term))
+                left, right = _operands(factors)
+                if block.rows == 1:
+                    arrays.append((left @ right)[0])
+                else:
+                    arrays += left, right
+                blocks.append((span, block.rows, tuple(scales)))
+        uploaded = iter(self._space.upload(arrays))
+        return _Products(
+            [
+                (span, None if rows == 1 else next(uploaded), next(uploaded), scales)
+                for span, rows, scales in blocks
+            ]
+        )
+
+
+def _is_dense(layer: Sequence[Term]) -> bool:
+    return bool(_code_of(layer[0]))
+
+
+def _operands(factors: Factors) -> tuple[Array, Array]:
+    """Return matrices [rows, k] and [k, columns] of small integers whose product is the block.
+
+    A component whose weighted values are too large for bfloat16 is split into two.
+    """
+    left = factors.left * factors.weights[:, None].astype(np.float32)
+    right = factors.right.astype(np.float32)
+    large = np.flatnonzero(np.abs(left).max(1, initial=0) > EXACT_IN_BFLOAT16)
+    if large.size:
+        low = np.fmod(left[large], EXACT_IN_BFLOAT16)
+        left[large] -= low
+        left = np.concatenate([left, low])
+        right = np.concatenate([right, right[large]])
+    return left.T, right
+
+
+def _times(integers: Array, multiple: float, dtype: torch.dtype) -> Array:
+    """Return `multiple` times the `integers` in this type, rounded if that has no fractions."""
+    name = str(dtype).removeprefix("torch.")
+    if dtype.is_floating_point:
+        return (integers * multiple).astype(name)
+    if abs(multiple) == 1:
+        return (integers * int(multiple)).astype(name, copy=False)
+    return np.rint(integers * multiple).astype(name)
+
+
+def _join(arrays: Sequence[Array], size: int) -> Array:
+    """Return the `arrays` one after the other, followed by zeros up to this `size`."""
+    missing = size - sum(map(len, arrays))
+    if len(arrays) == 1 and not missing:
+        return arrays[0]
+    return np.concatenate([*arrays, np.zeros(missing, arrays[0].dtype)])

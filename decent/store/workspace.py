@@ -1,0 +1,127 @@
+"""Scratch memory on one device, and copies between that device and the host which wait for none."""
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from functools import cache
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from decent.model.device_copies import HasArrived, StreamCopies
+from decent.worker.slots import Array
+from decent.worker.wire.messages import GROUP
+
+HOST = torch.device("cpu")
+ROW = 32 * GROUP
+"""The values whose signs share one row of words (see `codes.dense`)."""
+BUCKET = 20 << 20
+"""The most values that a GPU handles at once. Fewer would need more launches, more would need more
+scratch memory."""
+TILE = 16 * ROW
+"""The values that each thread of a CPU handles at once, so that they stay in its cache."""
+ALIGNMENT = 16
+"""Uploaded arrays begin at a multiple of so many bytes."""
+
+
+class Download(NamedTuple):
+    """Arrays on their way to the host. Any thread may call these, as they do not use the device."""
+
+    has_arrived: HasArrived
+    arrays: Callable[[], list[Array]]
+
+
+def padded(size: int) -> int:
+    """Round a number of values up to whole rows."""
+    return size + -size % ROW
+
+
+class Workspace:
+    """The scratch memory and the constants of one `device`. All stores of a process share it."""
+
+    def __init__(self, device: torch.device) -> None:
+        self.device = device
+        self.is_host = device == HOST
+        self._copies = None if self.is_host else StreamCopies(device)
+        self._scratch = [torch.empty(0, dtype=torch.uint8, device=device) for _ in range(2)]
+        self._ramp = torch.empty(0, dtype=torch.float32, device=device)
+        bits = torch.arange(32, dtype=torch.int32, device=device).view(32, 1)
+        self.to_sign_bit = 31 - bits
+        """[32, 1]: the shift that makes each bit of a word its sign."""
+        self.bit_values = torch.ones_like(bits) << bits
+
+    @property
+    def bucket(self) -> int:
+        """The most values of neighbouring pieces that are handled together."""
+        return 0 if self.is_host else BUCKET
+
+    def tiles(self, size: int) -> list[slice]:
+        """Divide so many values into spans that begin with a row."""
+        step = TILE * torch.get_num_threads() if self.is_host else size
+        return [slice(start, min(size, start + step)) for start in range(0, size, step)]
+
+    def scratch(self, number: int, size: int, dtype: torch.dtype) -> Tensor:
+        """Return the start of scratch buffer 0 or 1. Any later call may overwrite its values."""
+        nbytes = size * dtype.itemsize
+        if len(self._scratch[number]) < nbytes:
+            self._scratch[number] = self.empty(0, torch.uint8)  # so that both never exist at once
+            self._scratch[number] = self.empty(nbytes + -nbytes % 8, torch.uint8)
+        return self._scratch[number][:nbytes].view(dtype)
+
+    def empty(self, shape: int | Sequence[int], dtype: torch.dtype) -> Tensor:
+        return torch.empty(shape, dtype=dtype, device=self.device)
+
+    def ramp(self, size: int) -> Tensor:
+        """Return factors just below 1 that make equal values differ, in favour of the first."""
+        if len(self._ramp) < size:
+            self._ramp = torch.linspace(1, 0.99, size, dtype=torch.float32, device=self.device)
+        return self._ramp[:size]
+
+    def upload(self, arrays: Sequence[Array]) -> list[Tensor]:
+        """Return the `arrays` on the device, in one copy. Do not change the results."""
+        if self._copies is None or not arrays:
+            return [torch.from_numpy(np.require(each, None, ["C", "W"])) for each in arrays]
+        sizes = [each.nbytes + -each.nbytes % ALIGNMENT for each in arrays]
+        starts = np.cumsum([0, *sizes]).tolist()
+        memory = self._copies.host_memory(starts[-1], torch.uint8)
+        staged = memory.numpy()
+        for start, each in zip(starts, arrays, strict=False):
+            staged[start : start + each.nbytes].view(each.dtype)[:] = each.reshape(-1)
+        uploaded = self._copies.to_device(memory)
+        return [
+            uploaded[start : start + each.nbytes].view(_dtype_of(each)).view(each.shape)
+            for start, each in zip(starts, arrays, strict=False)
+        ]
+
+    def download(self, tensors: Sequence[Tensor]) -> Download:
+        """Begin to copy the present values of `tensors`, with one copy for each of their types."""
+        if self._copies is None:
+            copies = [each.numpy().copy() for each in tensors]
+            return Download(lambda: True, lambda: copies)
+        by_type = defaultdict[torch.dtype, list[Tensor]](list)
+        places = []
+        ends = defaultdict[torch.dtype, int](int)
+        for each in tensors:
+            by_type[each.dtype].append(each.reshape(-1))
+            start = ends[each.dtype]
+            ends[each.dtype] += each.numel()
+            places.append((each.dtype, slice(start, ends[each.dtype]), tuple(each.shape)))
+        joined = [torch.cat(each) for each in by_type.values()]
+        memories = [self._copies.host_memory(len(each), each.dtype) for each in joined]
+        has_arrived = self._copies.to_host(joined, memories)
+        staged = {each.dtype: each.numpy() for each in memories}
+        return Download(
+            has_arrived,
+            lambda: [staged[dtype][span].reshape(shape).copy() for dtype, span, shape in places],
+        )
+
+
+@cache
+def workspace_on(device: torch.device) -> Workspace:
+    return Workspace(device)
+
+
+def _dtype_of(array: Array) -> torch.dtype:
+    dtype: torch.dtype = getattr(torch, array.dtype.name)
+    return dtype
