@@ -21,11 +21,11 @@ from decent.learning.site_norms import SiteNorms, needs_site_norms
 from decent.learning.site_statistics import SiteStatistics
 from decent.runtime.shared.network_model import Network
 from decent.simulation.cluster import Cluster, Fault, Pace
+from decent.store import ModelStore
 from decent.topology import Link
 from decent.transport import configured
-from decent.worker import Packet, Worker
+from decent.worker import Driver, Packet, Worker
 from decent.worker.gossip.edge import PIECES
-from decent.worker.handover import ModelCopyLag
 from decent.worker.memos import STATISTICS
 from decent.worker.slots import Array
 from decent.worker.wire.messages import GROUP, Mix, Part, Site, Training
@@ -75,14 +75,6 @@ class ScaledLinks(Network):
             nbytes = (message.terms.layers * GROUP + 32) * self.piece // GROUP // 8
             packet = packet._replace(payload=packet.payload[:nbytes])
         return super().arrivals(packet, now_s)
-
-
-class OneStepLater(ModelCopyLag):
-    """What arrives during a step reaches the model after that step."""
-
-    @property
-    def lag(self) -> int:
-        return 1
 
 
 def train(
@@ -154,9 +146,7 @@ def train(
             norms[worker.me].after_tick()
 
     def begin_step(worker: Worker) -> None:
-        is_late = config.has_sites and not worker.wait.awaited
-        if worker.wait.mixed_step == worker.context.clock.steps and not is_late:
-            learners[worker.me].vector[:] = worker.slots.array[0]
+        learners[worker.me].vector[:] = worker.slots.array[0]
 
     values = learners[0].vector.size
     network = ScaledLinks(
@@ -178,6 +168,7 @@ def train(
         shares_progress=config.shares_progress,
         on_progress=begin_step,
         encodes_heartbeats=False,
+        has_late_jobs=True,
     )
     cluster.run(until=_all_have_the_model)
     for each in norms:
@@ -252,9 +243,9 @@ def _workers(
     workers = []
     for me, learner in enumerate(learners):
         state = dynamics.initial(learner.vector)
-        worker = Worker(me, topology, dynamics, config.make_schedule(), state, settings)
-        worker.context.handover = OneStepLater()
-        workers.append(worker)
+        driver = Driver(store=ModelStore.of_array(state[0]))
+        schedule = config.make_schedule()
+        workers.append(Worker(me, topology, dynamics, schedule, state, settings, driver))
     return workers
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import click
 import numpy as np
+import torch
 
 HERE = Path(__file__).resolve().parent
 sys.path[0] = str(HERE.parent)
@@ -22,9 +23,9 @@ sys.path[0] = str(HERE.parent)
 from stored_tables import Row, store_rows  # noqa: E402
 
 from decent.dynamics import PlainGossip  # noqa: E402
-from decent.runtime.communicator.calibration import measure_costs, with_factors  # noqa: E402
 from decent.schedule import Continuous, Poisson, stream  # noqa: E402
 from decent.simulation.cluster import Cluster, Pace  # noqa: E402
+from decent.store.placement import measure_costs  # noqa: E402
 from decent.system.tuning import keep_freed_memory, set_blas_threads  # noqa: E402
 from decent.testing import Limits, Network, StepClock, cluster  # noqa: E402
 from decent.topology import Link, family  # noqa: E402
@@ -76,7 +77,7 @@ def run_for(workers: Cluster, seconds: float) -> tuple[float, float, float]:
 
 
 def at_the_pace_of_a_gpu() -> Iterator[Row]:
-    costs = with_factors(measure_costs(VALUES, threads=1), threads=1)
+    costs = measure_costs(torch.device("cpu"), VALUES)
     click.echo(costs)
     for method in "gossip", "all":
         workers = pair_of(method, Limits(CHUNK, costs=costs))
@@ -93,6 +94,7 @@ def at_the_pace_of_a_gpu() -> Iterator[Row]:
 @click.command(help=__doc__.partition("\n")[0])
 def main() -> None:
     set_blas_threads(1)
+    torch.set_num_threads(1)
     keep_freed_memory()
     store_rows(HERE, "bert", at_the_pace_of_a_gpu())
 

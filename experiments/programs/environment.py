@@ -28,8 +28,7 @@ huggingface_hub.snapshot_download(sys.argv[1], allow_patterns=["*.json", "*.txt"
 """
 # The runs alone compile the program's modules. This does so for the large ones that decent adds.
 WARM_UP = """
-import decent, matplotlib.pyplot, networkx, numba, rich.live, scipy.linalg, zmq
-numba.njit(lambda: 0)()
+import decent, matplotlib.pyplot, networkx, rich.live, scipy.linalg, zmq
 """
 
 

@@ -23,6 +23,7 @@ from decent.simulation.churn import ChurnReplay
 from decent.simulation.cluster import Cluster, Pace
 from decent.topology import Link
 from decent.transport import configured
+from decent.store import ModelStore
 from decent.worker import Driver, Packet, Worker
 from decent.worker.wire.messages import GROUP, Mix, Training
 
@@ -126,9 +127,9 @@ class ChurnedRun:
         settings = replace(settings, limits=replace(settings.limits, **LIMITS))
         dynamics = config.make_dynamics()
         state = dynamics.initial(learner.vector)
-        worker = Worker(
-            me, self._topology, dynamics, config.make_schedule(), state, settings, Driver(epoch)
-        )
+        driver = Driver(epoch, store=ModelStore.of_array(state[0]))
+        schedule = config.make_schedule()
+        worker = Worker(me, self._topology, dynamics, schedule, state, settings, driver)
         worker.run_progress.training = Training(config.steps)
         self._learners[me] = learner
         self._workers.append(worker)

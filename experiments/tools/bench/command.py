@@ -89,10 +89,12 @@ workers = partial(option, "workers", text="Number of workers.")
 
 measurement(
     "round",
-    "Measure what one round with one peer costs a processor, next to adding two vectors: for each "
-    "code of continuous means, and for gossip in one bit.",
+    "Measure what one round costs a worker, next to adding two vectors: for each code of "
+    "continuous means, and for gossip in one bit.",
     params(25_000_000),
     rounds(9),
+    workers(2),
+    option("device", "cpu", "Device of the model, such as cuda."),
 )
 measurement(
     "memory",

@@ -32,9 +32,8 @@ def bench_commands(
     parts: Sequence[str], sizes: Sequence[int], note: Callable[[str], object] = print
 ) -> list[Row]:
     """Return a row for each part and way, with its seconds and their ratio to the floor."""
-    note("compiling decent, as an installation and a first run would")
+    note("compiling decent, as an installation would")
     compileall.compile_dir(Path(decent.__file__).parent, quiet=1)
-    processor_seconds([sys.executable, "-c", "import decent.worker.codes.kernels"], Path())
     rows: dict[tuple[str, str], Row] = {}
     for part in parts:
         for size in sizes:
