@@ -8,6 +8,7 @@ import importlib
 import json
 from collections.abc import Iterator, Mapping
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import click
@@ -17,6 +18,7 @@ from decent.cli.options import COUNT
 from decent.system import require_linux
 from experiments.stored_tables import as_table
 from experiments.tools.bench.commands.parts import PARTS
+from experiments.tools.bench.gpu.parts import PARTS as GPU_PARTS
 
 
 @click.group(cls=CommandGroup, short_help="Measure how fast decent is on this machine.")
@@ -120,6 +122,22 @@ measurement(
     "programs that do only the core of their work.",
     option("part", tuple(PARTS), "What to measure.", *PARTS),
     option("size", (1, 10), "Size of the input, as a multiple of the usual one."),
+    progress=True,
+)
+measurement(
+    "gpu",
+    "Train a GPT of 98 million parameters on a GPU: alone, with decent's workers, and under DDP "
+    "with PowerSGD. The parts with an idle peer measure the share of the time that the card "
+    "trains, and also run `alone`. `billion` makes a few steps of a larger model.",
+    option("part", tuple(GPU_PARTS), "What to measure.", *GPU_PARTS),
+    workers(4),
+    option("patience", 1.0, "Factor for the time limit of each part."),
+    option("tiny", False, "Use a tiny model, for a dry run that needs no GPU."),
+    click.Option(
+        ["-o", "--out"],
+        type=click.Path(dir_okay=False, path_type=Path),
+        help="Write the rows and the ends of the logs to this JSON file, after each part.",
+    ),
     progress=True,
 )
 measurement(
