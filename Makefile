@@ -24,7 +24,7 @@ unexport PYTHONDONTWRITEBYTECODE
 timed = start=$$(date +%s); code=0; $(2) || code=$$?; \
 	echo "$(1): $$(($$(date +%s) - start)) s"; test $$code = 0 || exit $$code
 
-.PHONY: help install demo test test-rest test-all test-long test-lowest fuzz chaos \
+.PHONY: help install demo test test-rest test-all test-long test-lowest test-gpu fuzz chaos \
 	check format tables docs clean same-build
 
 help:
@@ -35,6 +35,7 @@ help:
 	@echo "make test-all   all tests, with the long ones, the lowest versions and the demo: hours"
 	@echo "                or some of its parts, with PART: $(PARTS)"
 	@echo "make test-lowest    some tests and the main commands, with the lowest versions that are allowed"
+	@echo "make test-gpu   real runs on this machine's GPU; a dry run without one: make test-gpu ON_CPU=1"
 	@echo "make fuzz       malformed frames by the million; make fuzz FRAMES=50000000 for as many"
 	@echo "make chaos      500 faults in a real run with means, then 140 each in gossip and pairs: 12 minutes"
 	@echo "make check      ruff and mypy"
@@ -92,6 +93,11 @@ test-long-others: $(DEV)
 
 test-lowest:
 	@$(call timed,tests,$(PYTHON) tests/lowest.py)
+
+# Each test keeps about two cores busy. Unlike in PYTEST, the tests of one file run side by side.
+GPU_JOBS ?= $(shell $(PYTHON) -c 'import os; print(max(1, min(8, os.cpu_count() // 2)))')
+test-gpu: $(DEV)
+	@$(call timed,tests,ON_CPU=$(ON_CPU) $(BIN)/python -m pytest -n $(GPU_JOBS) tests/gpu)
 
 chaos: $(BASE)
 	$(BIN)/decent dev chaos --rate 1.25 --duration 420 --loss-within 5

@@ -9,6 +9,7 @@ KNOWN_REASONS = {
     r"recorded on another processor": "its rounding decides what continuous means send",
     r"micromamba is not installed": "it fetches other Pythons, and Debian does not have it",
     r"no anonymous shared memory|no such device on this system|WSL is Linux": "only Linux has it",
+    r"torch finds no GPU": "CI's machines have none",
 }
 """patterns for what a machine may lack, and why CI cannot provide it. A program or library that CI
 installs does not belong here: if that is missing, the installation is broken."""
