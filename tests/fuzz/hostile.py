@@ -14,8 +14,11 @@ from msgspec import UNSET
 
 from decent.worker import Packet, Worker
 from decent.worker.codes import dense, sparse
+from decent.worker.codes.vectors import sample_positions
 from decent.worker.continuous.means import ContinuousMeans
+from decent.worker.gossip.edge import EdgeModel
 from decent.worker.gossip.exchanges import EdgeGossip
+from decent.worker.jobs import SAMPLED_INTEGERS
 from decent.worker.means.meetings import FIRST_MEETING
 from decent.worker.wire import messages as m
 
@@ -30,6 +33,15 @@ GOSSIP = (m.Mix, m.Reset)
 ANSWERS = ("Reply", "Decline")
 REALS = [0.0, 0.5, -0.5, 1.0, 1e-300, 1e300, -1e300]
 WORDS = ["", "merging", "both ends started at once", "the difference is not finite", "x" * 9000]
+
+
+def _checksum_of(model: EdgeModel) -> int:
+    """Return the checksum of z that the next exchange of an edge's first piece has to have."""
+    if not model.z.exists:
+        return 0
+    integers = model.z.read_now()[0].astype(np.int64)
+    sample = integers[sample_positions(integers.size, SAMPLED_INTEGERS)]
+    return m.checksum(sample if model.pieces[0].number else np.append(sample, integers.sum()))
 
 
 @dataclass
@@ -224,7 +236,9 @@ class Liar:
         exchanges = self.victim.exchanges
         if isinstance(exchanges, EdgeGossip) and self.src in exchanges.edges:
             model = exchanges.edges[self.src].model
-            generation, number, check = model.generation, model.pieces[0].number, model.checksum(0)
+            generation = model.generation
+            number = model.pieces[0].number
+            check = _checksum_of(model)
         layers, payload = choice([self._dense, self._sparse])()
         weight = choice([0.0, 1.0, 1e-320, 1e200])
         mixes = self.random.random() < 0.8
@@ -262,7 +276,8 @@ class Liar:
         """Return the layers and the payload of an update: valid, damaged or far too large."""
         size = self.victim.slots.values
         values = np.array([self.random.gauss(0, 1) for _ in range(size)], np.float32)
-        encoded = sparse.encode(values, self.random.choice([0.05, 0.5]), 1e-6)
+        count = max(1, round(size * self.random.choice([0.05, 0.5])))
+        encoded = sparse.encode_largest(np.arange(size), values, size, 1e-6, values.nbytes, count)
         assert encoded is not None
         layers, payload = encoded.layers, encoded.payload
         draw = self.random.random()

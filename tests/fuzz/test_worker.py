@@ -17,6 +17,7 @@ from decent.dynamics import Acid, PlainGossip
 from decent.errors import DeclaredDead, ModelError, PeerRefused, RuntimeFault
 from decent.observe.audit.balance import audit
 from decent.schedule import Continuous, Poisson, stream
+from decent.store import ModelStore
 from decent.testing import Cluster, Limits, Network, cluster
 from decent.topology import Link, family
 from decent.worker import Driver, Packet, RunSettings, UniformClock, Worker
@@ -268,10 +269,11 @@ def test_a_damaged_chunk_of_a_gossip_merge_is_never_accepted() -> None:
 def test_memory_does_not_grow(stage: str, schedule: Any) -> None:
     """All packets that this worker gets are hostile."""
     random, tally = Random(mutations.seed()), Tally(f"lies whose memory was watched, {stage}")
+    state = np.zeros((1, VALUES), "f4")
     worker = Worker(
-        1, COMPLETE, PlainGossip(), schedule, np.zeros((1, VALUES), "f4"),
+        1, COMPLETE, PlainGossip(), schedule, state,
         RunSettings(limits=LIMITS, codec=codecs.get("topk", share=0.3)),
-        Driver(clock=UniformClock()),
+        Driver(clock=UniformClock(), store=ModelStore.of_array(state[0])),
     )  # fmt: skip
     liars = [Liar(src, worker, random) for src in (0, 2, 3, 4)]
     worker.context.fail = lambda error: errors.add(type(error))  # type: ignore[method-assign]

@@ -9,11 +9,15 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
+import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 
 from decent.dynamics import Array, State, System
 from decent.testing import Cluster, systems
+
+in_both_modes = pytest.mark.parametrize("has_late_jobs", [False, True], ids=["at once", "late"])
+"""Runs a test with jobs that run at once, and with jobs that wait for a step as in a real run."""
 
 
 def examples(count: int) -> settings:

@@ -1,6 +1,7 @@
 """Continuous means in virtual time: all workers have one common model, whatever goes wrong."""
 
 import math
+from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import combinations
@@ -35,16 +36,17 @@ from decent.testing import (
 )
 from decent.topology import Link, family
 from decent.worker import Packet, Worker
-from decent.worker.codes.dense import Changes
+from decent.worker.codes.coder import Changes, Request
+from decent.worker.codes.vectors import UNIT
 from decent.worker.continuous import history
 from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.continuous.screen import OutlierDecision, OutlierScreen
-from decent.worker.handover import ModelCopyLag
+from decent.worker.jobs import Code, Difference, Encode
 from decent.worker.pace import StepClock
 from decent.worker.slots import Array
 from decent.worker.wire.messages import Part, Report, Stage, Training
 
-from .common import examples
+from .common import examples, in_both_modes
 from .ledgers import Ledgers, as_written
 
 VALUES = 200
@@ -131,14 +133,24 @@ def all_steps(weights: list[float]) -> Array:
 # nothing is lost or applied twice
 
 
+@in_both_modes
 @given(st.data(), st.integers(2, 4), st.booleans())
 @examples(12)
-def test_the_result_is_the_mean_of_all_steps(data: st.DataObject, n: int, whole: bool) -> None:
+def test_the_result_is_the_mean_of_all_steps(
+    has_late_jobs: bool, data: st.DataObject, n: int, whole: bool
+) -> None:
     weights = data.draw(st.lists(st.sampled_from([1.0, 3.0]), min_size=n, max_size=n))
     faults = data.draw(step_faults(n, STEPS - 10))
     ledgers: Ledgers = {}
     limits = replace(LIMITS, merges_whole=whole, dead_s=30.0)
-    c = make(n, faults=faults, weights=weights, limits=limits, ledgers=ledgers)
+    c = make(
+        n,
+        faults=faults,
+        weights=weights,
+        limits=limits,
+        ledgers=ledgers,
+        has_late_jobs=has_late_jobs,
+    )
     for worker, weight in zip(c.workers.values(), weights, strict=True):
         worker.means.weight = weight
     # The rest is sent for one second only, in which the error falls to a hundredth of a step.
@@ -148,11 +160,17 @@ def test_the_result_is_the_mean_of_all_steps(data: st.DataObject, n: int, whole:
     assert whole or bytes_of(c, "partial", "result") == 0
 
 
+@in_both_modes
 @given(st.floats(5, 28), st.integers(3, 15))
 @examples(6)
-def test_a_resumed_run_loses_nothing(at_s: float, every: int) -> None:
+def test_a_resumed_run_loses_nothing(has_late_jobs: bool, at_s: float, every: int) -> None:
     limits = replace(LIMITS, merges_whole=True)
-    c = make(faults=[lose(0.1), resume(at_s)], checkpoint_every=every, limits=limits)
+    c = make(
+        faults=[lose(0.1), resume(at_s)],
+        checkpoint_every=every,
+        limits=limits,
+        has_late_jobs=has_late_jobs,
+    )
     np.testing.assert_allclose(merged(c), all_steps([1.0] * 3), atol=1e-5)
     assert bytes_of(c, "values") == 0
 
@@ -178,33 +196,45 @@ def test_an_audit_finds_an_update_that_was_applied_wrongly() -> None:
 # workers fail
 
 
+@in_both_modes
 @given(st.integers(3, 5), st.data(), st.floats(0.3, 20), st.floats(0, 0.4))
-@examples(15)
+@examples(10)
 def test_killing_any_worker_at_any_time_leaves_one_common_model(
-    n: int, data: st.DataObject, at_s: float, loss: float
+    has_late_jobs: bool, n: int, data: st.DataObject, at_s: float, loss: float
 ) -> None:
     """Some of the survivors get none of the victim's last updates."""
     victim = data.draw(st.integers(0, n - 1))
     unreached = data.draw(st.sets(st.integers(0, n - 1), max_size=n - 2))
     faults = [cut(victim, each, max(0.2, at_s - 2)) for each in unreached]
-    c = make(n, faults=[*faults, lose(loss, 0.2, 25), kill(victim, at_s)], merge=False).run(70.0)
+    faults += lose(loss, 0.2, 25), kill(victim, at_s)
+    c = make(n, faults=faults, merge=False, has_late_jobs=has_late_jobs).run(70.0)
     first, *others = (means(c.workers[me]).replica for me in c.alive)
     assert sum(first.history.counts) > 2 * n
     for other in others:
         assert other.history.model_version == first.history.model_version
         np.testing.assert_array_equal(
-            np.hstack(other.common.pieces), np.hstack(first.common.pieces)
+            np.hstack(other.common.read_now()), np.hstack(first.common.read_now())
         )
     assert bytes_of(c, "values") == 0
 
 
+@in_both_modes
 @given(st.data(), st.booleans(), st.sampled_from([0, 7]))
-@examples(15)
-def test_survivors_end_with_one_good_model(data: st.DataObject, whole: bool, every: int) -> None:
+@examples(10)
+def test_survivors_end_with_one_good_model(
+    has_late_jobs: bool, data: st.DataObject, whole: bool, every: int
+) -> None:
     faults = data.draw(step_faults(4, STEPS - 25, most=2, deaths=True, damage=True))
     faults += data.draw(fault_scripts(4, 6.0))
     limits = replace(LIMITS, merges_whole=whole)
-    c = make(4, descend, faults=faults, limits=limits, checkpoint_every=every)
+    c = make(
+        4,
+        descend,
+        faults=faults,
+        limits=limits,
+        checkpoint_every=every,
+        has_late_jobs=has_late_jobs,
+    )
     assert np.abs(merged(c) - 1).mean() < 0.05
 
 
@@ -244,10 +274,11 @@ def test_a_worker_that_joins_at_a_late_step_sends_after_each_of_its_own() -> Non
     assert c.run(8.0).workers[2].context.stats.means > 40
 
 
-def test_a_worker_that_wakes_up_without_a_network_contributes_again() -> None:
+@in_both_modes
+def test_a_worker_that_wakes_up_without_a_network_contributes_again(has_late_jobs: bool) -> None:
     """Its first updates reach no peer, and it has to give them up."""
     faults = [pause(1, 2.0, 12.0), *(cut(1, peer, 2.0, 17.0) for peer in (0, 2))]
-    c = make(faults=faults, steps=100)
+    c = make(faults=faults, steps=100, has_late_jobs=has_late_jobs)
     merged(c)
     assert means(c.workers[0]).replica.history.counts[1] > 50
     assert bytes_of(c, "partial") == 0
@@ -305,30 +336,41 @@ def test_workers_that_begin_with_different_parameters_are_averaged() -> None:
     np.testing.assert_allclose(merged(c), all_steps([1.0] * 3) + 2, atol=0.5)
 
 
+@in_both_modes
 @pytest.mark.parametrize("steps", [1, 50])
-def test_huge_changes_stay_out_and_all_workers_name_their_origin(steps: int) -> None:
-    c = make(learner=descend, faults=[magnify(1, 15, 200.0, steps)])
+def test_huge_changes_stay_out_and_all_workers_name_their_origin(
+    steps: int, has_late_jobs: bool
+) -> None:
+    c = make(learner=descend, faults=[magnify(1, 15, 200.0, steps)], has_late_jobs=has_late_jobs)
     c.run(until=lambda c: c.now_s > 20)
     assert np.abs(common_model(c.workers[0]) - 1).mean() < 0.1
     for worker in c.workers.values():
         assert list(worker.context.stats.left_out) == ["1"]
 
 
-class Lumps(ModelCopyLag):
-    """Steps that reach the worker only after some of them, as on a busy machine."""
+class LateResults:
+    """Delays the results of a worker's jobs in the `withheld` steps, as on a busy machine."""
 
-    def __init__(self, withheld: range) -> None:
+    def __init__(self, worker: Worker, withheld: range) -> None:
+        self._worker = worker
         self._withheld = withheld
-        self._pending = np.zeros(VALUES, np.float32)
+        self._kept = deque[tuple[Any, ...]]()
+        self._on_results = worker.jobs.on_results
+        self._advance = worker.advance
+        worker.jobs.on_results = self._keep  # type: ignore[method-assign,assignment]
+        worker.advance = self._after_step  # type: ignore[method-assign,assignment]
 
-    def step(self, worker: Worker, size: float = 0.2) -> None:
-        self._pending += size
-        if worker.context.clock.steps + 1 not in self._withheld:
-            worker.slots.array[0] += self._pending
-            self._pending[:] = 0
+    def _keep(self, *results: Any) -> None:
+        self._kept.append(results)
+        self._pass_on()
 
-    def steps_in(self, chunks: range, done: int) -> int:
-        return self._withheld.start - 1 if done in self._withheld else done
+    def _after_step(self, steps: int, now_s: float) -> None:
+        self._advance(steps, now_s)
+        self._pass_on()
+
+    def _pass_on(self) -> None:
+        while self._kept and self._worker.context.clock.steps not in self._withheld:
+            self._on_results(*self._kept.popleft())
 
 
 @pytest.mark.long
@@ -337,11 +379,11 @@ class Lumps(ModelCopyLag):
 def test_steps_that_arrive_all_at_once_are_not_taken_for_a_huge_one(
     n: int, first: int, count: int
 ) -> None:
-    lumps = [Lumps(range(first, first + count) if me == 1 else range(0)) for me in range(n)]
-    limits = replace(LIMITS, chunk=VALUES, merges_whole=True)
-    c = make(n, lambda worker: lumps[worker.me].step(worker), steps=120, limits=limits)
-    for me, worker in c.workers.items():
-        worker.context.handover = lumps[me]
+    def learner(worker: Worker) -> None:
+        worker.slots.array[0] += 0.2
+
+    c = make(n, learner, steps=120, limits=replace(LIMITS, chunk=VALUES, merges_whole=True))
+    LateResults(c.workers[1], range(first, first + count))
     np.testing.assert_allclose(merged(c), START + 0.2 * 120, atol=0.01)
     for worker in c.workers.values():
         assert not worker.context.stats.left_out
@@ -353,19 +395,25 @@ def test_a_large_change_is_judged_only_when_the_peers_have_measured_that_step(
     n: int, large_at: int, withheld: int, is_shared: bool
 ) -> None:
     """Worker 0 makes a large step. The others' communicators get that step late."""
-    lumps = [Lumps(range(large_at, large_at + withheld) if me else range(0)) for me in range(n)]
 
     def learner(worker: Worker) -> None:
         is_large = worker.context.clock.steps + 1 == large_at and (is_shared or worker.me == 0)
-        lumps[worker.me].step(worker, 10.0 if is_large else 0.1)
+        worker.slots.array[0] += 10.0 if is_large else 0.1
 
     c = make(n, learner, steps=60, limits=replace(LIMITS, chunk=VALUES, merges_whole=True))
-    for me, worker in c.workers.items():
-        worker.context.handover = lumps[me]
+    for me in range(1, n):
+        LateResults(c.workers[me], range(large_at, large_at + withheld))
     moved = np.mean(merged(c) - START)
     assert (moved > 10) == is_shared
     for worker in c.workers.values():
         assert list(worker.context.stats.left_out) == ([] if is_shared else ["0"])
+
+
+def changes_of(value: float, common_norm: float) -> Changes:
+    """Return the unsent changes of a piece with four values, which are all equal."""
+    integers = np.full(4, round(common_norm / 2 / UNIT))
+    found = Difference(2 * value, np.full(4, value), integers, False, [])
+    return Changes(0, 4, 0, Request(0, 0.0, 0), Encode(1, 0, Code.NONE), 1, [], found)
 
 
 @pytest.mark.parametrize(
@@ -381,7 +429,7 @@ def test_a_held_change_is_compared_with_the_changes_that_a_peer_has_made_then(
         return SimpleNamespace(report=report, recent=usual, stage=Stage.TRAINING)
 
     screen = OutlierScreen(1, pieces=1)
-    screen.measure(0, Changes.of(np.full(4, size), 0.5), step=1, written=False, planned=1)
+    screen.measure(0, changes_of(size, 0.5), step=1, written=False, planned=1)
     assert screen.decide(1, [peer(0, 0.0, 0.0)]) is OutlierDecision.HOLD
     assert screen.decide(15, [peer(15, 0.06, 0.2)]) is decision
 
@@ -400,10 +448,10 @@ def test_steps_during_a_hold_are_not_taken_for_one_large_change(
         return SimpleNamespace(report=report, recent=change, stage=Stage.TRAINING)
 
     screen = OutlierScreen(1, pieces=1)
-    screen.measure(0, Changes.of(np.full(4, 0.1), 0.1), step=1, written=False, planned=1)
+    screen.measure(0, changes_of(0.1, 0.1), step=1, written=False, planned=1)
     assert screen.decide(1, [peer(0, 0.0)]) is OutlierDecision.HOLD
     assert screen.decide(15, [peer(15, 0.07)]) is OutlierDecision.SEND
-    screen.measure(0, Changes.of(np.full(4, 16 * size), 1.5), step=16, written=written, planned=1)
+    screen.measure(0, changes_of(16 * size, 1.5), step=16, written=written, planned=1)
     assert screen.decide(16, [peer(16, 0.07)]) is decision
 
 

@@ -13,16 +13,16 @@ from decent import config as configs
 from decent.errors import ScheduleError
 from decent.observe.audit.balance import audit
 from decent.schedule import Continuous, stream
+from decent.store import ModelStore
+from decent.store.feedback import Feedback
 from decent.testing import Cluster, Pace, kill, resume
 from decent.transport import configured
-from decent.worker import Worker
+from decent.worker import Driver, Worker
 from decent.worker.context import Stats
 from decent.worker.continuous import drift, step_size
-from decent.worker.handover import ModelCopyLag
-from decent.worker.slots import Array
 from decent.worker.wire.messages import Training
 
-from .common import examples
+from .common import examples, in_both_modes
 from .ledgers import Ledgers, as_written
 from .test_continuous import LIMITS, START, STEP_S, STEPS, VALUES, make, means, merged, step_of
 
@@ -37,39 +37,29 @@ OWN_OPTIMA = OPTIMUM + 5 * AWAY / CURVATURES
 """of each worker's quadratic function. The sum of their gradients is 0 at `OPTIMUM`"""
 
 
-class Late(ModelCopyLag):
-    lag = 0
-
-
 class Descent:
-    """SGD on each worker's function, with a model that follows the parameters `lag` steps late."""
+    """SGD on each worker's function."""
 
-    def __init__(self, lr: float, lag: int, momentum: float = 0.0) -> None:
+    def __init__(self, lr: float, momentum: float = 0.0) -> None:
         self._lr = lr
-        self._lag = lag
         self._momentum = momentum
         self._velocity = np.zeros((WORKERS, VALUES))
-        self._moved = np.zeros((WORKERS, VALUES))
-        self._without_steps: list[list[Array]] = [[START] * lag for _ in range(WORKERS)]
 
     def __call__(self, worker: Worker) -> None:
         me = worker.me
         x = worker.slots.array[0]
-        self._without_steps[me].append(x - self._moved[me])
-        model = self._without_steps[me].pop(0) + self._moved[me]
-        gradient = CURVATURES[me] * (model - OWN_OPTIMA[me])
+        gradient = CURVATURES[me] * (x - OWN_OPTIMA[me])
         self._velocity[me] = self._momentum * self._velocity[me] - gradient
         rate = self._lr * worker.context.stats.lr_factor * (1 - worker.context.clock.steps / LONG)
-        self._moved[me] += rate * self._velocity[me]
         x += rate * self._velocity[me]
 
 
-def private(learner: Callable[[Worker], None], lag: int, **options: object) -> Cluster:
-    c = make(WORKERS, learner, **({"schedule": CORRECTED} | options))
+def private(
+    learner: Callable[[Worker], None], has_late_jobs: bool = True, **options: object
+) -> Cluster:
+    c = make(WORKERS, learner, has_late_jobs=has_late_jobs, **({"schedule": CORRECTED} | options))
     for worker in c.workers.values():
         worker.run_progress.training = Training(data=2 + worker.me)
-        worker.context.handover = late = Late()
-        late.lag = lag
         means(worker).replica.step_size.power = 0.5
     return c
 
@@ -79,16 +69,16 @@ def rounds_aside(c: Cluster) -> list[int]:
 
 
 def sites(learner: Callable[[Worker], None]) -> Cluster:
-    c = private(learner, 1, schedule=Continuous())
+    c = private(learner, schedule=Continuous())
     for worker in c.workers.values():
         means(worker).replica.drift.is_detected = True
     return c
 
 
-def error_of(lr: float, lag: int, momentum: float, corrects: bool) -> float:
+def error_of(lr: float, has_late_jobs: bool, momentum: float, corrects: bool) -> float:
     limits = replace(LIMITS, chunk=VALUES)
     schedule = CORRECTED if corrects else Continuous(correct_drift=False)
-    c = private(Descent(lr, lag, momentum), lag, steps=LONG, limits=limits, schedule=schedule)
+    c = private(Descent(lr, momentum), has_late_jobs, steps=LONG, limits=limits, schedule=schedule)
     return float(np.std(merged(c) - OPTIMUM))
 
 
@@ -98,54 +88,42 @@ def oppose(worker: Worker) -> None:
 
 @pytest.mark.long
 def test_with_late_gradients_the_model_ends_nearer_to_the_optimum() -> None:
-    assert error_of(0.1, 2, 0.5, corrects=True) < 0.9 * error_of(0.1, 2, 0.5, corrects=False)
+    assert error_of(0.1, True, 0.5, corrects=True) < 0.9 * error_of(0.1, True, 0.5, corrects=False)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("lr", "momentum", "lag"),
+    ("lr", "momentum", "has_late_jobs"),
     [
-        *((0.01, 0.9, 0), (0.03, 0.9, 1), (0.1, 0.9, 1), (0.3, 0.9, 1)),
-        *((0.5, 0.0, 1), (1.0, 0.0, 1), (1.0, 0.5, 1)),
+        *((0.01, 0.9, False), (0.03, 0.9, True), (0.1, 0.9, True), (0.3, 0.9, True)),
+        *((0.5, 0.0, True), (1.0, 0.0, True), (1.0, 0.5, True)),
     ],
 )
-def test_the_correction_does_no_harm(lr: float, momentum: float, lag: int) -> None:
+def test_the_correction_does_no_harm(lr: float, momentum: float, has_late_jobs: bool) -> None:
     """On a quadratic function the uncorrected method converges too, as its rate falls. At the same
     rate, the correction gains nothing. tests/quality checks a network, where it does."""
-    before = error_of(lr, lag, momentum, corrects=False)
-    assert error_of(lr, lag, momentum, corrects=True) < 1.2 * before
+    before = error_of(lr, has_late_jobs, momentum, corrects=False)
+    assert error_of(lr, has_late_jobs, momentum, corrects=True) < 1.2 * before
 
 
-def test_a_step_that_is_far_too_long_is_shortened() -> None:
-    before = drift.ErrorFeedback(9, np.ones(4), np.zeros(4), usual=2.0, rounds=20)
-    difference = np.full(4, 101.0)
-    aside, cut = drift.next_error_feedback(before, difference, step=10, lag=1)
-    np.testing.assert_allclose(aside.unsent, 2.5)
-    np.testing.assert_allclose(aside.unsent + cut, 101)
-    assert aside.usual < 2.1
-
-
-def set_aside_without_cutting(
-    before: drift.ErrorFeedback | None, difference: Array, step: int, lag: int, pace: float
-) -> tuple[drift.ErrorFeedback, float]:
-    return drift.ErrorFeedback(step, difference, 0.1 * lag * difference), 0.0
-
-
+@in_both_modes
 @examples(6)
-@given(st.integers(0, 2), st.sampled_from([None, 4000.0]), st.integers(0, 1000))
-def test_what_is_set_aside_is_not_lost(lag: int, uplink_bps: float | None, seed: int) -> None:
+@given(st.sampled_from([None, 4000.0]), st.integers(0, 1000))
+def test_what_is_set_aside_is_not_lost(
+    has_late_jobs: bool, uplink_bps: float | None, seed: int
+) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(drift, "LR_FACTOR", 1.0)  # `oppose` has no rate to lower
         patch.setattr(drift, "DELAY_TO_BEGIN", 10.0)
         patch.setattr(drift, "DELAY_TO_END", 10.0)
-        patch.setattr(drift, "next_error_feedback", set_aside_without_cutting)
+        patch.setattr(Feedback, "_shorten", lambda *arguments: None)
         patch.setattr(step_size, "MOST_SCALE", 1.0)
         limits = replace(LIMITS, merges_whole=True)
-        c = private(oppose, lag, limits=limits, uplink_bps=uplink_bps, seed=seed)
+        c = private(oppose, has_late_jobs, limits=limits, uplink_bps=uplink_bps, seed=seed)
         noise = sum(step_of(me, step) for me in range(WORKERS) for step in range(STEPS))
         np.testing.assert_allclose(merged(c), START + noise / WORKERS, atol=1e-4)
     assert min(rounds_aside(c)) > 10
-    assert not any(means(worker).replica.own.aside for worker in c.workers.values())
+    assert not any(means(worker).replica.state()["aside"] for worker in c.workers.values())
 
 
 @pytest.mark.long(unless=["killed"])
@@ -220,26 +198,16 @@ def test_only_sites_decide_by_themselves(
     dynamics = config.make_dynamics()
     settings = configured.run_settings(config, VALUES, 4, remote=False)
     schedule = config.make_schedule()
-    worker = Worker(
-        0, config.make_topology(), dynamics, schedule, dynamics.initial(START), settings
-    )
+    state = dynamics.initial(START)
+    driver = Driver(store=ModelStore.of_array(state[0]))
+    worker = Worker(0, config.make_topology(), dynamics, schedule, state, settings, driver)
     found = means(worker).replica.drift
     assert (found.is_wanted, found.is_detected) == (is_wanted, is_detected)
 
 
-@pytest.mark.parametrize("every", [1, 2, 5, 20])
-def test_idle_ticks_do_not_make_a_step_look_long(every: int) -> None:
-    aside = None
-    for tick in range(1, 200):
-        unsent = np.zeros(4) if aside is None else aside.unsent
-        difference = unsent + (1e-9 if tick % every else 1.0)
-        aside, cut = drift.next_error_feedback(aside, difference, tick, 1, 1 / every)
-        assert tick <= drift.LOST_ROUNDS or not np.any(cut)
-
-
 def test_a_run_that_began_to_correct_by_itself_goes_on_after_a_resume() -> None:
     """0.5.0 had no key, and stored the decision in its checkpoints."""
-    c = private(oppose, 1, schedule=Continuous()).run(5.0)
+    c = private(oppose, schedule=Continuous()).run(5.0)
     for worker in c.workers.values():
         means(worker).restore(means(worker).state() | {"drifts": True})
     merged(c)
@@ -258,12 +226,12 @@ def test_an_unknown_value_of_the_key_is_refused() -> None:
 
 @pytest.mark.long
 def test_nothing_is_set_aside_where_that_does_not_help() -> None:
-    same, fixed_rate, clamped = (private(oppose, 1) for _ in range(3))
+    same, fixed_rate, clamped = (private(oppose) for _ in range(3))
     for me in range(WORKERS):
         same.workers[me].run_progress.training = Training(data=1)
         means(fixed_rate.workers[me]).replica.step_size.power = 0.0
         clamped.workers[me].context.take_written = lambda chunks: True
-    slow = private(oppose, 1, paces=[Pace(STEP_S), Pace(STEP_S), Pace(4 * STEP_S)])
+    slow = private(oppose, paces=[Pace(STEP_S), Pace(STEP_S), Pace(4 * STEP_S)])
     for c in (same, fixed_rate, clamped, slow):
         merged(c)
         assert rounds_aside(c) == [0] * WORKERS

@@ -1,8 +1,9 @@
-"""The code for slow links: low-rank factors, when they are chosen, and the coarse merge."""
+"""Low-rank factors on slow links: their blocks, when they are chosen, and the coarse merge.
+
+tests/store has their arithmetic.
+"""
 
 import math
-import zlib
-from contextlib import closing, suppress
 from dataclasses import replace
 from itertools import count
 from typing import Any
@@ -11,65 +12,33 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from store.matrices import ANY_SHAPES, change
 
 from decent.dynamics import Acid
-from decent.errors import ProtocolError
 from decent.observe.audit.balance import audit
 from decent.observe.terminal.account import account_for
-from decent.runtime.communicator.threads import LoopThreads
 from decent.schedule import stream
 from decent.simulation.cluster import Pace
 from decent.testing import Cluster, Network, kill, rejoin, resume, step_faults
 from decent.topology import Link, family
 from decent.worker import Worker
-from decent.worker.codes import dense, factors, grid
-from decent.worker.codes.tensors import Block, Tensors
+from decent.worker.codes import grid
+from decent.worker.codes.tensors import Tensors
 from decent.worker.continuous.replica import Pieces
 from decent.worker.costs import WorkCosts
 from decent.worker.gossip import rounding
-from decent.worker.gossip.edge import RESOLUTION
+from decent.worker.gossip.edge import Draft
 from decent.worker.slots import Array
 
-from .common import examples
+from .common import examples, in_both_modes
 from .test_continuous import bytes_of, make, means, merged
 from .test_gossip import LIMITS, assert_edges_agree, exchanges, gossip, models, troubles
 
 SHAPES = (128, 160), (160,), (130, 16, 3, 3)
 VALUES = sum(map(math.prod, SHAPES))
-STEP = 0.001
-ANY_SHAPES = st.lists(st.lists(st.integers(0, 40), max_size=3).map(tuple), min_size=1, max_size=5)
 
 
-def change(rows: int, columns: int, *seed: int) -> Array:
-    """Return a matrix whose singular values fall as those of trained weights do."""
-    random = stream(0, "change", *seed)
-    rank = min(rows, columns)
-    left = random.normal(size=(rows, rank)) / np.arange(1, rank + 1) ** 0.7
-    return (STEP * left @ random.normal(size=(rank, columns))).astype(np.float32)
-
-
-def round_trip(
-    matrix: Array, bits: float, encoder: factors.FactorEncoder | None = None
-) -> tuple[Array, int]:
-    blocks = [Block(0, *matrix.shape)]
-    encoded = (encoder or factors.FactorEncoder(blocks)).encode(matrix.ravel(), bits, RESOLUTION)
-    assert encoded is not None
-    payload, own, removed = encoded
-    sent = (
-        factors.decode(payload, blocks).values_in(0, matrix.size, RESOLUTION).reshape(matrix.shape)
-    )
-    assert np.array_equal(own.values_in(0, matrix.size, RESOLUTION), sent.ravel())
-    squared = float(np.sum(matrix.astype(float) ** 2))
-    assert removed == pytest.approx(carried(matrix, sent) * squared, rel=0.01, abs=1e-12)
-    return sent, payload.size
-
-
-def carried(matrix: Array, sent: Array) -> float:
-    exact = matrix.astype(float)
-    return 1 - np.sum((exact - sent) ** 2) / np.sum(exact**2) if matrix.any() else 1.0
-
-
-# the code
+# blocks and pieces
 
 
 @given(ANY_SHAPES, st.data())
@@ -117,154 +86,6 @@ def test_pieces_keep_the_matrices_of_bert_whole() -> None:
 )
 def test_adapters_and_narrow_models_keep_their_signs(shapes: Any, are_wide: bool) -> None:
     assert Tensors(shapes).are_mostly_wide == are_wide
-
-
-@pytest.mark.parametrize("size", [1e-2, 1, 1e3])
-@pytest.mark.parametrize("bits", [0.05, 0.4])
-@pytest.mark.parametrize("shape", [(400, 400), (200, 1000), (1000, 200)])
-def test_factors_carry_nearly_as_much_as_the_svd(shape: Any, bits: float, size: float) -> None:
-    matrix = change(*shape) * np.float32(size)
-    sent, nbytes = round_trip(matrix, bits)
-    squares = np.linalg.svd(matrix, compute_uv=False) ** 2
-    best = (
-        squares[: factors.FactorEncoder([]).rank_for(Block(0, *shape), bits)].sum() / squares.sum()
-    )
-    assert carried(matrix, sent) > 0.8 * best
-    assert 8 * nbytes / matrix.size < 1.7 * bits
-
-
-def few_rows(count: int) -> Array:
-    table = np.zeros((2000, 256), np.float32)
-    table[:: 2000 // count][:count] = STEP * stream(0, "rows").normal(size=(count, 256))
-    return table
-
-
-@pytest.mark.parametrize("rows", [1, 5, 40])
-def test_rows_that_have_not_changed_stay_and_cost_little(rows: int) -> None:
-    table = few_rows(rows)
-    in_bits = dense.encode_if_suited(dense.Changes.of(table.ravel()), 1, RESOLUTION)
-    assert in_bits is not None
-    vector, error = in_bits
-    left = table.copy()
-    nbytes = 0
-    while np.linalg.norm(left) > error:
-        sent, size = round_trip(left, 0.12)
-        assert not sent[~table.any(1)].any()
-        left -= sent
-        nbytes += size
-    assert nbytes < vector.payload.size / 4
-
-
-ODD = {
-    "zeros": np.zeros((5, 7)),
-    "one value": np.ones((1, 1)),
-    "a bias": change(1, 300),
-    "a column": change(300, 1),
-    "all equal": np.full((200, 200), STEP),
-    "one outlier": change(200, 200) + 100 * (np.arange(40000) == 77).reshape(200, 200),
-    "rows of any size": change(200, 200) * np.geomspace(1e-6, 1e3, 200)[:, None],
-}
-
-
-@pytest.mark.parametrize("name", ODD)
-def test_an_odd_matrix_gets_closer(name: str) -> None:
-    matrix = ODD[name].astype(np.float32)
-    assert carried(matrix, round_trip(matrix, 0.1)[0]) > 0.6
-
-
-def test_a_pruned_matrix_is_left_to_a_code_with_zeros() -> None:
-    pruned = change(200, 200) * (stream(0, "mask").random((200, 200)) < 0.5)
-    assert (
-        factors.FactorEncoder([Block(0, 200, 200)]).encode(pruned.ravel(), 0.1, RESOLUTION) is None
-    )
-
-
-def payload_of(rank: int, scale: float, integers: Array) -> Array:
-    head = np.array([rank], "<u2").tobytes() + np.array([scale], "<f4").tobytes()
-    return np.frombuffer(head + zlib.compress(integers.astype(np.int8).tobytes())[2:-4], np.uint8)
-
-
-@given(st.integers(1, 30), st.integers(1, 128), st.floats(0, 1e6, width=32), st.integers(0, 99))
-def test_every_accepted_product_is_that_of_exact_integers(
-    rank: int, largest: int, scale: float, seed: int
-) -> None:
-    """So it is the same with any BLAS."""
-    integers = stream(seed, "factors").integers(-largest, largest, rank * (1 + 30 + 50))
-    weights, left, right = np.split(integers, [rank, 31 * rank])
-    product = (left.reshape(rank, 30).T * weights) @ right.reshape(rank, 50)
-    with suppress(ProtocolError):
-        vector = factors.decode(payload_of(rank, scale, integers), [Block(0, 30, 50)])
-        expected = np.rint(product.astype(np.float32) * np.float32(scale)).ravel()
-        assert np.array_equal(product.astype(np.float32), product)
-        assert np.array_equal(vector.values_in(0, 1500, 1), expected)
-        assert np.array_equal(vector.values_in(77, 333, 1), expected[77:333])
-        assert np.abs(expected).max() <= vector.largest
-        return
-    assert rank * largest**3 >= factors.EXACT
-
-
-@given(ANY_SHAPES.filter(lambda shapes: sum(map(math.prod, shapes))), st.data())
-def test_sums_samples_and_parts_agree(shapes: list[tuple[int, ...]], data: st.DataObject) -> None:
-    blocks = Tensors(shapes).blocks
-    size = sum(each.size for each in blocks)
-    vectors = []
-    for seed, bits in enumerate((1.0, 4.0)):
-        encoded = factors.FactorEncoder(blocks).encode(
-            change(1, size, seed).ravel(), bits, RESOLUTION
-        )
-        assert encoded is not None
-        vectors.append(encoded[1])
-    one, other = vectors
-    values, others = (each.values_in(0, size, 1) for each in vectors)
-    start, stride = data.draw(st.integers(0, size - 1)), data.draw(st.integers(1, 50))
-    np.testing.assert_allclose(one.sample(start, stride, 1), values[start::stride], atol=1)
-    integers = np.zeros(size, data.draw(st.sampled_from([np.int32, np.int64])))
-    floats = np.zeros(size, np.float32)
-    factors.add(integers, floats, (one, 1, 2), (other, 0.3, -1))
-    np.testing.assert_allclose(floats, 2 * values - others, atol=2)
-    other.scaled(0.3).add_to(integers, -1)
-    assert np.array_equal(integers, values)
-
-
-@pytest.mark.parametrize("threads", [2, 3])
-@pytest.mark.parametrize("shape", [(1, 300), (33, 200), (203, 77)])
-def test_threads_find_and_add_the_same_factors(threads: int, shape: tuple[int, int]) -> None:
-    blocks = [Block(0, *shape)]
-    values = change(*shape).ravel()
-    integers = np.zeros(values.size, np.int32)
-    with closing(LoopThreads(threads)) as run:
-        alone = factors.FactorEncoder(blocks).encode(values, 0.5, RESOLUTION)
-        together = factors.FactorEncoder(blocks, run).encode(values, 0.5, RESOLUTION)
-        assert alone is not None
-        assert together is not None
-        together[1].add_to(integers, run=run)
-    assert together[2] == pytest.approx(alone[2], rel=1e-2)
-    assert np.array_equal(integers, together[1].values_in(0, values.size, 1))
-
-
-def test_an_encoder_finds_a_change_that_its_earlier_directions_hide() -> None:
-    encoder = factors.FactorEncoder([Block(0, 200, 200)])
-    for columns in slice(0, 100), slice(100, 200):
-        matrix = np.zeros((200, 200), np.float32)
-        matrix[:, columns] = change(200, 3) @ change(3, 100) / STEP
-        left = matrix.copy()
-        for _ in range(4):
-            left -= round_trip(left, 0.1, encoder)[0]
-        assert np.linalg.norm(left) < 0.2 * np.linalg.norm(matrix)
-
-
-@examples(300)
-@given(st.data())
-def test_a_damaged_payload_is_refused_or_finite(data: st.DataObject) -> None:
-    blocks = Tensors([(20, 30), (30,)]).blocks
-    encoded = factors.FactorEncoder(blocks).encode(change(1, 630).ravel(), 1.0, RESOLUTION)
-    assert encoded is not None
-    damaged = bytearray(encoded[0][: data.draw(st.integers(0, 2 * encoded[0].size))])
-    for at, byte in data.draw(st.lists(st.tuples(st.integers(0, 40), st.integers(0, 255)))):
-        damaged[at : at + 1] = [byte]
-    with suppress(ProtocolError):
-        vector = factors.decode(np.frombuffer(bytes(damaged), np.uint8), blocks)
-        assert np.abs(vector.values_in(0, 630, 1)).max() <= vector.largest < 2**62
 
 
 # workers
@@ -323,10 +144,14 @@ def test_factors_keep_the_models_closer_than_signs() -> None:
     assert np.linalg.norm(spreads[0]) < 0.8 * np.linalg.norm(spreads[1])
 
 
-@examples(15)
+@in_both_modes
+@examples(10)
 @given(st.data(), st.integers(2, 4))
-def test_every_step_counts_once_whatever_the_network_does(data: st.DataObject, n: int) -> None:
-    c = workers(n, 20, 0.15, faults=data.draw(troubles(n)), checkpoint_every=4)
+def test_every_step_counts_once_whatever_the_network_does(
+    has_late_jobs: bool, data: st.DataObject, n: int
+) -> None:
+    faults = data.draw(troubles(n))
+    c = workers(n, 20, 0.15, faults=faults, checkpoint_every=4, has_late_jobs=has_late_jobs)
     alone = [models(c)[me] + sum(STEPS[me, k % 8] for k in range(20)) for me in range(n)]
     c.run(600)
     assert c.finished()
@@ -339,7 +164,8 @@ def test_every_step_counts_once_whatever_the_network_does(data: st.DataObject, n
 
 def test_the_audit_accepts_factors() -> None:
     ledgers: dict[int, Any] = {}
-    c = workers(3, 20, 0.15, ledgers=ledgers).run(600)
+    limits = replace(LIMITS, chunk=2048, bandwidth=0.15 * VALUES / 8)  # so no signs measure it
+    c = workers(3, 20, 0.15, ledgers=ledgers, limits=limits).run(600)
     for worker in c.workers.values():
         worker.close(c.now_s)
     assert share_in_factors(c) > 0.8
@@ -351,8 +177,8 @@ def test_a_checkpoint_with_other_pieces_keeps_its_z() -> None:
     state = exchanges(earlier.workers[0]).edges[1].model.state()
     model = exchanges(workers(2, 20, 0.2, limits=LIMITS).workers[0]).edges[1].model
     model.restore(state)
-    assert len(model.z.pieces) < len(state["z"])
-    assert np.array_equal(np.concatenate(model.z.pieces), np.concatenate(state["z"]))
+    assert len(model.z.spans) < len(state["z"])
+    assert np.array_equal(np.concatenate(model.z.read_now()), np.concatenate(state["z"]))
 
 
 @pytest.mark.parametrize("unsettled", [(), (0,), (-1,), (0, 1, -1)], ids=str)
@@ -362,19 +188,20 @@ def test_an_edge_with_other_pieces_mixes_only_where_z_had_settled(
     """Elsewhere z lacks whole parameters, and their error in one bit would scatter the models."""
     earlier = workers(2, 20, 0.2, shapes=(), limits=replace(LIMITS, chunk=512)).run(10)
     stored = exchanges(earlier.workers[0]).edges[1].model
+    z = [*stored.z.read_now()]
     approaching = np.zeros(VALUES, bool)
     for piece in unsettled:
         stored.pieces[piece].distance = 1.0
-        stored.z.pieces[piece] = np.zeros_like(stored.z.pieces[piece])
+        z[piece] = np.zeros_like(z[piece])
         approaching[stored.z.spans[piece]] = True
     model = exchanges(workers(2, 20, 0.2, limits=LIMITS).workers[0]).edges[1].model
-    model.restore(stored.state())
+    model.restore(stored.state() | {"z": z})
     assert 1 < len(model.pieces) < len(stored.pieces)
     assert model.is_settled == (not unsettled)
     for piece, span in enumerate(model.z.spans):
-        half = model.encode(piece, weight=1.0)
-        assert half is not None
-        assert half.terms.mixes == (not approaching[span].any())
+        drafts: list[Draft] = []
+        model.encode(piece, True, 0.0, drafts.append)
+        assert [each.half.terms.mixes for each in drafts] == [not approaching[span].any()]
 
 
 def test_a_merge_that_would_take_long_is_coarser(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -441,13 +268,15 @@ def test_the_default_chooses_factors_as_gossip_does(
     assert share_in_factors(c) == pytest.approx(float(has_factors), abs=0.2)
 
 
+@in_both_modes
 @examples(3)
 @given(st.data(), st.integers(2, 3))
 def test_the_default_in_factors_ends_with_the_mean_of_all_steps(
-    data: st.DataObject, n: int
+    has_late_jobs: bool, data: st.DataObject, n: int
 ) -> None:
     ledgers: dict[int, Any] = {}
-    c = all_to_all(n, 20, 0.45, faults=data.draw(step_faults(n, 10)), ledgers=ledgers)
+    faults = data.draw(step_faults(n, 10))
+    c = all_to_all(n, 20, 0.45, faults=faults, ledgers=ledgers, has_late_jobs=has_late_jobs)
     alone = [models(c)[me] + sum(STEPS[me, k % 8] for k in range(20)) for me in range(n)]
     np.testing.assert_allclose(merged(c), np.mean(alone, 0), atol=1e-5)
     assert share_in_factors(c)

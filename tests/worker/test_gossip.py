@@ -24,7 +24,7 @@ from decent.worker.ledger.entries import Entry
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 
-from .common import examples
+from .common import examples, in_both_modes
 
 VALUES = 1500
 STEP = 0.01
@@ -83,9 +83,16 @@ def rounds(c: Cluster, i: int, j: int) -> int:
 def assert_edges_agree(c: Cluster) -> None:
     for me in c.alive:
         for peer in c.workers[me].peers.keys() & {*c.alive}:
-            ours = exchanges(c.workers[me]).edges[peer].model.z.pieces
-            theirs = exchanges(c.workers[peer]).edges[me].model.z.pieces
+            ours = exchanges(c.workers[me]).edges[peer].model.z.read_now()
+            theirs = exchanges(c.workers[peer]).edges[me].model.z.read_now()
             assert np.array_equal(np.concatenate(ours), np.concatenate(theirs))
+
+
+def shift_z(c: Cluster, me: int, peer: int, units: int) -> None:
+    """Damage one end's copy of the z of an edge."""
+    z = exchanges(c.workers[me]).edges[peer].model.z
+    for piece in range(len(z.spans)):
+        z.add_at_offset(piece, 0, np.full(z.size(piece), units))
 
 
 @st.composite
@@ -107,10 +114,11 @@ def troubles(draw: st.DrawFn, n: int) -> list[testing.Fault]:
     return draw(st.lists(fault, max_size=4))
 
 
-@examples(40)
+@in_both_modes
+@examples(25)
 @given(st.data(), st.integers(2, 6), st.sampled_from([*CODES]), st.booleans())
 def test_the_merge_has_every_step_once_whatever_the_network_does(
-    data: st.DataObject, n: int, code: str, is_weighted: bool
+    has_late_jobs: bool, data: st.DataObject, n: int, code: str, is_weighted: bool
 ) -> None:
     graph = family("circulant", n)
     network = Network(graph, Link(data.draw(st.sampled_from([0.0, 0.02, 0.7]))), jitter=0.5)
@@ -123,7 +131,7 @@ def test_the_merge_has_every_step_once_whatever_the_network_does(
     faults = data.draw(troubles(n))
     c = gossip(
         graph, 15, code, network=network, faults=faults, weights=weights, checkpoint_every=4,
-        learner=learn_with_weight,
+        learner=learn_with_weight, has_late_jobs=has_late_jobs,
     )  # fmt: skip
     make = c._make
     assert make is not None
@@ -188,13 +196,15 @@ def test_the_audit_finds_an_edge_whose_ends_have_added_different_vectors() -> No
     assert audit(ledgers).findings
 
 
-@pytest.mark.long(unless=["restart-dense"])
+@pytest.mark.long(unless=["restart-dense-at once", "restart-dense-late"])
+@in_both_modes
 @pytest.mark.parametrize("code", CODES)
 @pytest.mark.parametrize("cause", ["restart", "checkpoint", "damage", "own initial models"])
-def test_an_edge_is_repaired_without_disturbing_the_models(code: str, cause: str) -> None:
+def test_an_edge_is_repaired_without_disturbing_the_models(
+    code: str, cause: str, has_late_jobs: bool
+) -> None:
     def damage(c: Cluster) -> None:
-        z = exchanges(c.workers[1]).edges[2].model.z
-        z.set_pieces([piece + 10**6 for piece in z.pieces])
+        shift_z(c, 1, 2, 10**6)
 
     options: dict[str, Any] = {
         "restart": {"faults": [testing.rejoin(1, at_s=10)]},
@@ -202,7 +212,7 @@ def test_an_edge_is_repaired_without_disturbing_the_models(code: str, cause: str
         "damage": {"faults": [testing.Fault(10, "z is damaged", damage)]},
         "own initial models": {"initial": 1 + STEP * stream(1, "own").normal(size=(4, VALUES))},
     }[cause]
-    c = gossip(family("ring", 4, rate=2), 40, code, **options)
+    c = gossip(family("ring", 4, rate=2), 40, code, has_late_jobs=has_late_jobs, **options)
     spreads = [spread(c.run(at_s)) for at_s in np.arange(5.1, 39, 0.5)]
     c.run(200)
     assert c.finished()
@@ -214,16 +224,18 @@ def test_an_edge_is_repaired_without_disturbing_the_models(code: str, cause: str
     assert_edges_agree(c)
 
 
-def test_a_worker_that_comes_late_joins_in() -> None:
+@in_both_modes
+def test_a_worker_that_comes_late_joins_in(has_late_jobs: bool) -> None:
     faults = [testing.kill(3), testing.rejoin(3, at_s=25)]
-    c = gossip(family("circulant", 6), 60, faults=faults).run(200)
+    c = gossip(family("circulant", 6), 60, faults=faults, has_late_jobs=has_late_jobs).run(200)
     assert c.merges[0].among == tuple(range(6))
     assert spread(c) < 1.5
 
 
-def test_survivors_go_on_and_end_with_one_model() -> None:
+@in_both_modes
+def test_survivors_go_on_and_end_with_one_model(has_late_jobs: bool) -> None:
     faults = [testing.kill(me, at_s=10.03) for me in (1, 2, 7)]
-    c = gossip(family("circulant", 8), 60, faults=faults).run(200)
+    c = gossip(family("circulant", 8), 60, faults=faults, has_late_jobs=has_late_jobs).run(200)
     assert c.finished()
     assert spread(c) < 2
     assert all(np.array_equal(c.merges[me].result, c.merges[0].result) for me in c.alive)
@@ -371,16 +383,17 @@ def test_each_chunk_of_the_merge_crosses_a_slow_link_once(site: int, killed: lis
 def test_the_merge_is_right_although_an_edge_is_damaged() -> None:
     c = gossip(family("ring", 3), 10)
     c.run(until=lambda c: any(each.started for each in c.merges.values()))
-    z = exchanges(c.workers[1]).edges[0].model.z
-    z.set_pieces([piece + 10**7 for piece in z.pieces])
+    shift_z(c, 1, 0, 10**7)
     c.run(200)
     for merge in c.merges.values():
         np.testing.assert_allclose(merge.result, models(c).mean(0), atol=STEP)
         assert np.array_equal(merge.result, c.merges[0].result)
 
 
-def test_a_worker_that_diverges_ends_alone() -> None:
-    c = gossip(family("circulant", 4), 20, faults=[testing.poison(2, step=5)]).run(200)
+@in_both_modes
+def test_a_worker_that_diverges_ends_alone(has_late_jobs: bool) -> None:
+    faults = [testing.poison(2, step=5)]
+    c = gossip(family("circulant", 4), 20, faults=faults, has_late_jobs=has_late_jobs).run(200)
     assert [*c.down] == [2]
     assert "diverged" in c.down[2]
     assert np.isfinite(c.merges[0].result).all()

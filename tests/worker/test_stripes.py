@@ -14,7 +14,7 @@ from decent.schedule import stream
 from decent.testing import Cluster, Pace, fault_scripts, kill, resume
 from decent.worker import Packet
 from decent.worker.codes import sparse
-from decent.worker.codes.common import UNIT
+from decent.worker.codes.vectors import UNIT
 from decent.worker.continuous import replica, sender, stripes
 from decent.worker.wire import messages as m
 
@@ -104,7 +104,9 @@ class TestWithFewWorkers:
 
     @pytest.mark.long
     def test_drift_is_corrected(self) -> None:
-        assert error_of(0.01, 1, 0.9, corrects=True) < 0.9 * error_of(0.01, 1, 0.9, corrects=False)
+        assert error_of(0.01, True, 0.9, corrects=True) < 0.9 * error_of(
+            0.01, True, 0.9, corrects=False
+        )
 
     def test_workers_that_meet_keep_the_same_model(self) -> None:
         c = make(4, paces=[Pace(5.0 + me / 4) for me in range(4)])
@@ -130,7 +132,8 @@ class TestWithFewWorkers:
         worker = c.workers[0]
         own = means(worker).replica
         stripe = own.stripes.of_piece(0)[0]
-        sent = sparse.encode(np.full(own.stripes.size(stripe), 100.0), 1.0, UNIT)
+        size = own.stripes.size(stripe)
+        sent = sparse.encode_largest(np.arange(size), np.full(size, 100.0), size, UNIT, 4 * size)
         number = own.stripes.id_of(stripe)
         for each in (number, number, 0, 10**6):
             epoch = worker.peers[1].epoch
