@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from typing import Any
+from weakref import finalize
 
 import torch
 from torch import Tensor
@@ -29,17 +30,23 @@ class StreamCopies:
         self._device = device
         self._backend: Any = torch.get_device_module(device)
         self._may_pin = pinned_bytes()
+        self._pinned: list[int] = []  # the bytes of each buffer that is in use
         self._up = self._backend.Stream(device)
         self._down = self._backend.Stream(device)
         self._one = torch.ones(1, dtype=torch.int32, device=device)
 
     def host_memory(self, size: int, dtype: torch.dtype) -> Tensor:
         """Allocate a buffer for copies. If it cannot be pinned, training waits for them."""
-        if size * dtype.itemsize <= self._may_pin:
+        nbytes = 1 << (size * dtype.itemsize - 1).bit_length()  # as torch rounds it up
+        if sum(self._pinned) + nbytes <= self._may_pin:
             try:
-                return torch.empty(size, dtype=dtype, device="cpu", pin_memory=True)
+                memory = torch.empty(size, dtype=dtype, device="cpu", pin_memory=True)
             except RuntimeError:  # the system allows less
                 self._may_pin = 0
+            else:
+                self._pinned.append(nbytes)
+                finalize(memory.untyped_storage(), self._pinned.remove, nbytes)
+                return memory
         return torch.empty(size, dtype=dtype, device="cpu")
 
     def to_device(self, memory: Tensor) -> Tensor:

@@ -62,7 +62,7 @@ METRICS = (
     ),
     Metric(
         "decent_waited_seconds_total",
-        "Time that gossip.step() has waited for the communicator.",
+        "Time that steps have spent on the exchange's arithmetic.",
         _status_getter("waited_s"),
     ),
     Metric(

@@ -171,13 +171,16 @@ class Encoding:
         """Return the positions and values of those that a sample puts into the largest `share`."""
         size = len(values)
         magnitudes = torch.abs(values, out=self._space.scratch(1, size, values.dtype))
-        magnitudes *= self._space.ramp(size)
-        sample = magnitudes[:: sample_stride(size, max(THRESHOLD_SAMPLE, round(30 / share)))]
+        stride = sample_stride(size, max(THRESHOLD_SAMPLE, round(30 / share)))
+        count = max(1, round(share * size))
+        if stride == 1:
+            positions = magnitudes.topk(count, sorted=False).indices.sort().values
+            return [positions.int(), values[positions]]
+        sample = magnitudes.mul_(self._space.ramp(size))[::stride]
         largest = sample.topk(max(1, round(share * len(sample))), sorted=False).values
         threshold = largest.min().clamp_(min=torch.finfo(values.dtype).tiny)
-        most = len(largest) if len(sample) == size else 2 * max(1, round(share * size))
-        positions = torch.nonzero_static(magnitudes >= threshold, size=min(size, most)).view(-1)
-        return [positions.int(), values[positions]]
+        positions = torch.nonzero_static(magnitudes >= threshold, size=min(size, 2 * count))
+        return [positions.view(-1).int(), values[positions.view(-1)]]
 
     def _multiply(self, job: Encode, values: Tensor, zeros: list[Tensor]) -> list[Tensor]:
         bases = iter(self._space.upload([each for each in job.bases if each is not None]))

@@ -21,6 +21,7 @@ BUCKET = 20 << 20
 scratch memory."""
 TILE = 16 * ROW
 """The values that each thread of a CPU handles at once, so that they stay in its cache."""
+RAMP_STEP = 2.0**-30
 ALIGNMENT = 16
 """Uploaded arrays begin at a multiple of so many bytes."""
 
@@ -75,7 +76,7 @@ class Workspace:
     def ramp(self, size: int) -> Tensor:
         """Return factors just below 1 that make equal values differ, in favour of the first."""
         if len(self._ramp) < size:
-            self._ramp = torch.linspace(1, 0.99, size, dtype=torch.float32, device=self.device)
+            self._ramp = 1 - RAMP_STEP * torch.arange(size, dtype=torch.float32, device=self.device)
         return self._ramp[:size]
 
     def upload(self, arrays: Sequence[Array]) -> list[Tensor]:

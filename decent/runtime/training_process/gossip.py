@@ -250,11 +250,11 @@ class Gossip:
 
     @property
     def waits_s(self) -> list[float]:
-        """How long each `step()` has waited for the communicator; the latest ones of a long run."""
+        """How long each step has spent on the exchange's arithmetic; the latest of a long run."""
         return list(self._session.waits.latest_s)
 
     def wait_ms(self) -> dict[str, float]:
-        """Return the `median`, `max` and `total` wait of steps for the communicator, in ms."""
+        """Return the `median`, `max` and `total` of `waits_s`, in ms."""
         return self._session.waits.summary_ms()
 
     def keep(self, **objects: Stateful) -> None:

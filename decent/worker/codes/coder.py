@@ -93,7 +93,8 @@ class Changes(NamedTuple):
     def largest(self) -> tuple[Array, Array]:
         """The positions and values that the store has chosen for the sparse code."""
         positions, values = self.found.arrays
-        return positions[positions >= 0].astype(np.int64), values[positions >= 0]
+        is_used = (positions >= 0) & (values != 0)
+        return positions[is_used].astype(np.int64), values[is_used]
 
     def share_left(self, coded: Coded | None) -> float:
         """Return the share of the squared norm that `coded` does not carry."""

@@ -138,7 +138,11 @@ class SendBudget:
         rate = self._target_link_utilisation * self.bytes_per_second(step_s)
         signs_s = replica.slots.values / 8 / rate
         work = self._context.limits.costs, self._factor_values
-        bits = bits_of_factors(signs_s, least_s, *work)
+        capacity = min(each.link.capacity for each in replica.live_peers)
+        capacity = min(capacity, self._context.limits.bandwidth / peers)
+        bits = 0.0
+        if bits_of_factors(replica.slots.values / 8 / (FILL * capacity), least_s, *work):
+            bits = bits_of_factors(signs_s, least_s, *work)
         if not bits and transfer_s > signs_s:  # the rate rises too far while the link has pauses
             signs_s = transfer_s
             bits = bits_of_factors(signs_s, least_s, *work)

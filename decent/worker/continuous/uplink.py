@@ -14,7 +14,8 @@ it, so the rate follows each delay only on the time scale of the longest updates
 """
 
 import math
-from dataclasses import dataclass
+from collections import deque
+from dataclasses import dataclass, field
 
 from decent.worker.wire import messages as m
 
@@ -28,6 +29,7 @@ FIRST_RISE, RISE_GROWTH = 0.05, 1.1
 """the largest relative rise of a damped rate after a queue, and its factor for each receipt"""
 DRAINING_UPDATES = 2
 """A damped rate removes a queue in the time of so many of the longest updates."""
+KEPT_RECEIPTS = 32
 
 
 @dataclass
@@ -60,9 +62,20 @@ class LinkRate:
     rate: float | None = None
     excess_s: float = 0.0  # by so much the update in the latest receipt was later than planned
     _sent_s: float = -math.inf  # of that update
+    _timed_rate: float = 0.0  # at which it was sent
     _jitter_s: float = 0.0
     _most_rise: float = math.inf
     _longest_s: float = 0.0  # that was planned for a recent update
+    _has_queued: bool = False
+    _carried: deque[float] = field(default_factory=lambda: deque(maxlen=KEPT_RECEIPTS))
+
+    @property
+    def capacity(self) -> float:
+        """The most that the link is thought to carry; inf while the rate still rises freely.
+
+        A late receiver also lowers the rate, but not what single updates have reached.
+        """
+        return max(self.rate or 0.0, *self._carried) if self._has_queued else math.inf
 
     def on_receipt(self, receipt: m.Receipt, round_trip_s: float, is_damped: bool = False) -> None:
         """Adjust the sending rate to the delay that the peer reports. Ignore old reports."""
@@ -76,6 +89,8 @@ class LinkRate:
         self._most_rise *= RISE_GROWTH
         if is_damped and min(excess_s, self.excess_s) > margin_s:  # one late update is no queue
             self._most_rise = FIRST_RISE
+        self._has_queued |= min(excess_s, self.excess_s) > margin_s / 2
+        self._carried.append(timing.rate * timing.planned_s / (receipt.delay_s + MARGIN_S))
         self.excess_s = excess_s
         # Small updates show the effect of a rate only after a while, which has to damp the change.
         lag_s = round_trip_s + LAG_S
@@ -83,4 +98,9 @@ class LinkRate:
             self._longest_s = max(timing.planned_s, self._longest_s / RISE_GROWTH)
             lag_s += DRAINING_UPDATES * self._longest_s
         rate = timing.rate * (timing.planned_s + margin_s + lag_s) / (receipt.delay_s + lag_s)
-        self.rate = min(rate, timing.rate * (1 + self._most_rise))
+        rate = min(rate, timing.rate * (1 + self._most_rise))
+        if self.rate and timing.rate == self._timed_rate:  # as for the pieces of one step
+            are_in_time = min(rate, self.rate) >= timing.rate
+            rate = max(rate, self.rate) if are_in_time else min(rate, self.rate)
+        self._timed_rate = timing.rate
+        self.rate = rate

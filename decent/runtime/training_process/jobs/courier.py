@@ -32,12 +32,19 @@ class Courier:
         self._kept = deque[Results]()  # freeing their pinned memory calls CUDA
         self._queue: SimpleQueue[tuple[Results, commands.JobsDone] | None] | None = None
         self._is_closed = False
+        self._error: BaseException | None = None
+
+    def check(self) -> None:
+        """Raise the error that has ended the thread, if there is one."""
+        if self._error is not None:
+            raise self._error
 
     @property
     def is_idle(self) -> bool:
         return self.sent == self._given
 
     def send(self, results: Results, message: commands.JobsDone) -> None:
+        self.check()
         while len(self._kept) > self._given - self.sent:
             self._kept.popleft()
         was_idle = self.is_idle
@@ -65,8 +72,12 @@ class Courier:
         while item := queue.get():
             while not (item[0].has_arrived() or self._is_closed):
                 time.sleep(POLL_S)
-            if not self._is_closed:
-                self._pass_on(*item, is_training=False)
+            try:
+                if not self._is_closed:
+                    self._pass_on(*item, is_training=False)
+            except BaseException as error:
+                self._error = error
+                return
             del item
             self._count()
 

@@ -160,6 +160,7 @@ class JobRunner:
         """
         if self.is_closed or os.getpid() != self._pid or is_capturing_cuda_graph():
             return False
+        self._courier.check()
         jobs = [*self._shared.jobs.take_all()]
         if not (jobs or (looks and self._taken > self._done)):
             return False
