@@ -11,8 +11,8 @@ from decent.observe.terminal.account import describe_account
 
 STEPS = 24
 ON_A_CARD = """
-from decent.runtime.training_process import async_model_sync
-async_model_sync.copies_for = lambda *_: async_model_sync.NoCopies()
+from runtime.late_results import delay_results
+delay_results()
 """
 SCRIPT = f"""
 import pathlib, time, torch

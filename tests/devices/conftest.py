@@ -1,10 +1,14 @@
 """Compiles the strict device (see `strict/device.cpp`)."""
 
 import hashlib
+import multiprocessing
 import os
 import shutil
+import site
 import subprocess
 import sys
+from collections.abc import Iterator
+from concurrent.futures import Executor, ProcessPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -25,6 +29,14 @@ def strict(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config
     cache = getattr(pytestconfig, "cache", None)  # `-p no:cacheprovider` removes it
     shutil.copy(_compiled(cache.mkdir("strict") if cache else folder.parent), folder / "device.so")
     return folder
+
+
+@pytest.fixture(scope="module")
+def device_process(strict: Path) -> Iterator[Executor]:
+    """A process with the device, which torch can only get while it is imported."""
+    spawn = multiprocessing.get_context("spawn")
+    with ProcessPoolExecutor(1, spawn, site.addsitedir, (str(strict),)) as executor:
+        yield executor
 
 
 def _compiled(cache: Path) -> Path:

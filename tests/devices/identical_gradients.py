@@ -2,7 +2,7 @@
 
     identical_gradients.py DEVICE VALUES STEPS STEP_S SHRINK
 
-SHRINK divides the sizes of the model and of its buckets. It prints what `measure_copies` shows.
+SHRINK divides the size of the model. It prints what `measure_copies` shows.
 """
 
 import json
@@ -13,12 +13,9 @@ import time
 import torch
 
 import decent
-from decent.runtime.training_process import async_model_sync
 
 device = sys.argv[1]
 values, steps, step_s, shrink = map(json.loads, sys.argv[2:])
-async_model_sync.BUCKET //= shrink
-async_model_sync.MAX_SENT //= shrink
 torch.manual_seed(0)
 size = values // shrink // 40
 model = torch.nn.ParameterList(torch.randn(size) for _ in range(40)).to(device)
@@ -44,13 +41,13 @@ with decent.Gossip(model, optimizer, steps=steps) as gossip:
     for _ in range(steps):
         end_s = max(end_s + step_s, time.perf_counter() + step_s / 2)
         time.sleep(end_s - time.perf_counter())
-        arrivals |= set(enumerate(session.shared.copied.tolist()))
+        arrivals.add(session._stored.store.looked_at)
         optimizer.step()
         gossip.step()
         factors.append(session.lr_factor)
     waited_s = torch.strict.current_stream().waited_s if device == "strict" else 0.0
 found = {
-    "interval": steps * len(session.shared.copied) / len(arrivals),
+    "interval": steps / len(arrivals),
     "waited_ms": 1e3 * waited_s / steps,
     "factor": statistics.mean(factors[steps // 2 :]),
     "peak": max(factors),

@@ -108,61 +108,9 @@ def test_a_script_with_batch_norm_and_the_check(python: Python, tmp_path: Path) 
         assert [name for name in merged if not own[name].allclose(merged[name])] == []
 
 
-WITHOUT_STREAMS = """
-import time, torch
-from torch.overrides import TorchFunctionMode
-from decent.model.device_copies import has_streams
-from decent.model.inventory import inspect_model
-from decent.model.vector import to_vector
-from decent.runtime.shared.earlier_values import MIXED
-from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training_process.model_sync import ModelSync
-
-class Bus(TorchFunctionMode):
-    copies = []
-    def __torch_function__(self, function, types, arguments=(), options=None):
-        result = function(*arguments, **(options or {}))
-        tensors = [each for each in (*arguments, result) if isinstance(each, torch.Tensor)]
-        if len({each.device for each in tensors}) > 1:
-            self.copies.append(function.__name__)
-            time.sleep(0.5)
-        return result
-
-def step():
-    Bus.copies.clear()
-    shared.wanted[:] = shared.steps + 1
-    with Bus():
-        sync.step()
-    shared.steps += 1
-    return Bus.copies
-
-model = torch.nn.ParameterList(torch.full([2, 2], float(k)) for k in range(224)).to("strict")
-shared = SharedState(1, 896, "float32", chunk=100)
-sync = ModelSync(inspect_model(model), shared)
-expected = shared.state[0] + 1
-for chunk in range(9):
-    shared.earlier.before_change(chunk, MIXED)
-shared.state[0] += 1
-assert step() == ["cpu", "to"]
-assert (to_vector(model) == expected).all()
-assert [step() for _ in range(3)][-1] == [], "the wait for copies counts"
-with Bus():
-    sync.sync()
-assert Bus.copies == ["cpu"], "nothing has changed the model"
-
-torch.mps.Stream = torch.strict.Stream
-assert has_streams(torch.device("strict")) and not has_streams(torch.device("mps"))
-"""
-
-
-@pytest.mark.long
-def test_a_device_without_streams_copies_many_parameters_at_once(python: Python) -> None:
-    python(WITHOUT_STREAMS)
-
-
 @pytest.mark.long
 def test_identical_gradients_leave_the_rate_as_it_is(strict: Path, tmp_path: Path) -> None:
-    """The model is so large that only a quarter is copied in each step."""
+    """The bus is as slow as for a model of 500 million parameters."""
     for found in with_identical_gradients(strict, tmp_path, "strict", 500_000_000, 80, 0.1, 1024):
         assert found["peak"] < 1.1
         assert found["interval"] < 20, "without copies, the factor would stay 1 anyway"

@@ -8,10 +8,9 @@ from .jobs import Job, Statuses
 pytestmark = pytest.mark.real
 
 DELAYED = """
-from decent.runtime.training_process import async_model_sync
-from runtime.test_async_model_sync import DelayedCopies
+from runtime.late_results import delay_results
 
-async_model_sync.copies_for = lambda inventory, several: DelayedCopies(looks=3)
+delay_results()
 """
 
 

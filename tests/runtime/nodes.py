@@ -1,14 +1,16 @@
 """Real communicator processes with real sockets; the tests replace the training processes.
 
 A `Node` is one worker: shared memory, a communicator, and the channel to it. Steps are counted
-without an optimizer, so exchanges become due, and only exchanges change the state.
+without an optimizer, so exchanges become due, and only exchanges change the state. A thread runs
+the jobs, as a training process does while it waits.
 """
 
 import json
 import subprocess
+import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import fields
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -19,9 +21,10 @@ import numpy as np
 from decent.dynamics import Dynamics, PlainGossip
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
-from decent.runtime.shared import answers, commands
+from decent.runtime.shared import answers, commands, ring
 from decent.runtime.shared.communicator_process import CommunicatorSpec, encode, start
 from decent.schedule import Poisson, Schedule
+from decent.store import ModelStore
 from decent.topology import Topology
 from decent.worker import Limits, RunSettings
 
@@ -29,6 +32,8 @@ PATIENCE_S = 60.0
 QUICK = Limits(chunk=256, start_s=60.0, silent_s=30.0, dead_s=300.0)
 """Small chunks, so that small vectors travel in several; silence proves nothing on a busy machine,
 so whoever is found dead in these tests has been said to be."""
+SCRATCH = threading.Lock()
+"""All stores of a process share their scratch memory."""
 
 
 class Node:
@@ -73,6 +78,23 @@ class Node:
         self.process: subprocess.Popen[bytes]
         self.line: Connection
         self.process, self.line = start(self.spec, self.board.fd)
+        self.model = vector.copy()
+        self.runs_jobs = True
+        self._sending = threading.Lock()
+        self._has_ended = threading.Event()
+        self._runner = threading.Thread(target=self._run_jobs, daemon=True)
+        self._runner.start()
+
+    def _run_jobs(self) -> None:
+        store = ModelStore.of_array(self.model)
+        while not self._has_ended.wait(0.002):
+            if self.runs_jobs and (jobs := [*self.board.jobs.take_all()]):
+                step = self.steps
+                with SCRATCH:
+                    results = store.run_now(jobs, step, lambda span: nullcontext())
+                assert self.board.results.put(ring.pack(results))
+                with suppress(OSError):  # the communicator has ended
+                    self.say(commands.JobsDone(jobs[-1][0], jobs[-1][0], step))
 
     @property
     def x(self) -> np.ndarray[Any, Any]:
@@ -84,7 +106,8 @@ class Node:
             self.say(commands.Wake())
 
     def say(self, command: commands.Command) -> None:
-        self.line.send_bytes(encode(command))
+        with self._sending:
+            self.line.send_bytes(encode(command))
 
     def ask_merge(
         self, vector: np.ndarray[Any, Any] | None = None, weight: float = 1.0, round: int = 0
@@ -124,6 +147,8 @@ class Node:
         with suppress(ProcessLookupError):
             self.process.kill()
         self.process.wait(PATIENCE_S)
+        self._has_ended.set()
+        self._runner.join(PATIENCE_S)
         self.line.close()
 
 

@@ -1,7 +1,9 @@
 """A training script in this process, and a peer that exchanges with it all the time."""
 
 import json
+import math
 import os
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -13,10 +15,10 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from decent.model.model_file import ORDER, load_metadata, load_state
 from decent.runtime.shared import answers, commands
-from decent.runtime.shared.earlier_values import MIXED
-from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training_process.gossip import Gossip
-from decent.worker.ledger.probes import RandomProjections
+from decent.worker import jobs
+from runtime.host import Host
+from runtime.nodes import until
 
 
 def net() -> nn.Module:
@@ -57,41 +59,43 @@ class Nothing:
     def step(self, **_: Any) -> None: ...
 
 
-def mix_sparsely(shared: SharedState, position: int, change: float) -> None:
-    """Change one value as a communicator does."""
-    shared.earlier.before_sparse_change(position // shared.chunk, np.array([position]))
-    shared.state[0, position] += change
-
-
-class Peer:
+class Peer(Host):
     """Replaces a `CommunicatorProcess`: one peer, which starts with the same parameters."""
 
     pid = 0
 
     def __init__(self, spec: Any, board: Any, meanwhile: Any, lock: Any = None) -> None:
-        self.board, self._probes = board, RandomProjections(spec.settings.seed)
-        self.vector = board.state[0].astype(np.float64)
-        self._start, self._brought = self._sums(board.state[0]), np.zeros(2)
+        super().__init__(spec, board)
+        self.run_jobs: Callable[[], bool]
+        self._theirs = self.vector.astype(np.float64)
+        self._brought = np.zeros_like(self._theirs)
         self._asked: commands.TakeMean
+        self._turn = threading.RLock()  # the courier's thread sends too
         self.merged: Any = None
-        self.off = 0.0
-        """the difference between the state and the sum of its start, steps and exchanges"""
+        self.off = math.inf
+        """How far the merge began from the model, or the model's changes from the exchanges."""
 
     def exchange(self) -> None:
         """Move both workers to their mean."""
-        x = self.board.state[0]
-        change = ((self.vector - x) / 2).astype(x.dtype)
-        self.board.earlier.before_change(0, MIXED)
-        x += change
-        self.vector -= change
-        self._brought += self._sums(change)
+        change = ((self._theirs - self.vector) / 2).astype(self.vector.dtype)
+        self.change(change)
+        self._theirs -= change
+        self._brought += change
+        self.copy.queue_changes()
+        self.wake()
 
     def wake(self) -> None:
-        pass
+        """Keep a read of the model in the queue."""
+        with self._turn:
+            if not self.copy._asked.any():
+                self.ask_for_model()
+            self.post()
 
     def send(self, command: commands.Command) -> None:
         if isinstance(command, commands.TakeMean):
             self._asked = command
+        with self._turn:
+            super().send(command)
 
     def try_send(self, command: commands.Command) -> bool:
         return True
@@ -101,26 +105,35 @@ class Peer:
         return self.wait_for(kind)
 
     def wait_for(self, kind: type[Any], patience_s: float = 0.0) -> Any:
+        if kind is answers.CommunicatorReady:
+            self._sample()
+            return answers.CommunicatorReady(0, 0)
+        if kind is answers.OwnModelFixed:
+            self.copy.queue_changes(at_once=True)
+            self.ask_for_model()
+            model, added = self._sample()
+            self.off = float(np.abs([model - self.vector, added - self._brought]).max())
         if kind is not answers.MeanTaken:
-            return answers.CommunicatorReady(0, 0) if kind is answers.CommunicatorReady else kind()
+            return kind()
         if self._asked.vector is None:
-            x = self.board.state[0]
-            expected = self._start + self._brought + self.board.step_sums[0]
-            self.off = float(np.abs(self._sums(x) - expected).max())
-            x[:] = (x + self.vector) / 2
-            self.merged = x.copy()
+            self.vector[:] = (self.vector + self._theirs) / 2
+            self.merged = self.vector.copy()
         return answers.MeanTaken(self._asked.round, [0, 1], self._asked.weight, self._asked.vector)
 
-    def check(self) -> None: ...
     def close(self) -> dict[str, Any]:
         return {"completed": 1}
 
-    def _sums(self, vector: Any) -> Any:
-        return self._probes(0, vector.astype(np.float64))
+    def _sample(self) -> Any:
+        """Run all jobs. Return the whole model, which is small, and what jobs have added to it."""
+        found: list[Any] = []
+        self.add(jobs.Sample(), found.append)
+        self.run_jobs()
+        until(lambda: found, "the sample has come")
+        return found[0]
 
 
 class Always(TorchDispatchMode):
-    """The peer mixes before each operation of torch, except while training holds the lock."""
+    """The peer mixes before each operation of torch, also of those that run the jobs."""
 
     def __init__(self, script: Script) -> None:
         super().__init__()
@@ -130,8 +143,7 @@ class Always(TorchDispatchMode):
         gossip = self._script.gossip
         if isinstance(gossip, Gossip) and os.getpid() == self._pid:
             session: Any = gossip._session
-            if not session._lock.held:
-                session.communicator.exchange()
+            session.communicator.exchange()
         return func(*args, **(kwargs or {}))
 
 

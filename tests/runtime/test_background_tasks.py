@@ -8,7 +8,6 @@ import pytest
 
 from decent.dynamics import Acid, Dadao
 from decent.runtime.communicator.background_tasks import MAX_DEFERRED, DriftTask, KeepAlive
-from decent.runtime.shared.shared_state import SharedState
 from decent.schedule import Never
 from decent.testing import Guard
 from decent.topology import family
@@ -127,10 +126,10 @@ def test_drift_that_had_to_wait_is_caught_up(dynamics: Any) -> None:
     )
     worker.slots.array[1] = 1.0
     worker.slots._resting = [False] * 4
-    shared = SharedState(len(worker.slots.array), 40, "float32")
-    drift = DriftTask(worker, shared)
+    published = []
+    drift = DriftTask(worker, lambda: published.append(worker.slots.system))
     drift.poll()
-    assert shared.residual.tolist() == worker.slots.system.relative.residual.tolist()
+    assert published == [worker.slots.system]
     before, guard.busy = worker.slots.array.copy(), True
     worker.context.now_s = 500.0
     drift.poll()

@@ -17,7 +17,6 @@ import pytest
 from decent.dynamics import Acid, Dynamics, PlainGossip
 from decent.runtime.shared import answers
 from decent.runtime.shared.communicator_process import as_error
-from decent.runtime.shared.locks import TrainingLock
 from decent.schedule import Everyone, Never, View
 from decent.schedule import get as get_schedule
 from decent.topology import Topology, family
@@ -143,26 +142,25 @@ def test_the_merge_is_over_living_workers(start: Start) -> None:
         assert any(fault.get("dead") == [1, 3] for fault in node.events("fault"))
 
 
-def test_a_worker_in_its_optimizer_answers_later(start: Start, tmp_path: Path) -> None:
-    """Worker 1 of 0–1–2 has its state taken from it; while what 0 asks of it waits, 2 comes."""
+def test_a_worker_in_a_long_step_holds_up_nobody(start: Start, tmp_path: Path) -> None:
+    """Worker 1 of 0–1–2 runs no job for a while. It still answers, and nothing is lost."""
     topology, vectors = family("line", 3), normal(3, 1000)
     options: dict[str, Any] = {"topology": topology, "folder": tmp_path}
     zero, one = (Node(me, vector=vectors[me], **options) for me in (0, 1))
     two: list[Node] = []
     try:
-        lock = TrainingLock(one.board.fd)
-        lock.__enter__()
         two.append(Node(2, vector=vectors[2], **options))
         ready([one, *two])
         zero.hear(answers.CommunicatorReady)
+        one.runs_jobs = False
         for _ in range(3):  # contacts of all of them come due
             train([zero, one, *two], 20, 0.005)
             until(lambda: zero.events("request") or two[0].events("request"), "they ask")
-        assert not one.events("reply") + one.events("apply")
+        np.testing.assert_array_equal(one.model, vectors[1])
         late = Node(2, vector=vectors[2], run="another", **options)
         two.append(late)
         assert late.hear(answers.Failure).kind == "PeerRefused"  # by worker 1, in words
-        lock.__exit__()
+        one.runs_jobs = True
         settle([zero, one, two[0]])
         until(lambda: one.events("reply") or one.events("apply"), "what waited is done")
         mean = np.mean([node.x for node in (zero, one, two[0])], axis=0)

@@ -6,7 +6,7 @@ It says nothing about the time that a real GPU takes.
 import re
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -17,14 +17,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from decent.model.device_copies import StreamCopies
-from decent.model.inventory import inspect_model
-from decent.model.vector import to_vector
-from decent.runtime.shared.earlier_values import MIXED
-from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training_process import async_model_sync
-from decent.runtime.training_process.async_model_sync import AsyncModelSync
-from decent.runtime.training_process.model_sync import ModelSync
-from runtime.scripts import net
+from decent.store.workspace import HOST, Workspace
 
 GPU = torch.device("cuda", 1)
 
@@ -79,13 +72,10 @@ class FakeCuda(TorchFunctionMode):
         self.calls.append(Call(name, stream, threading.get_ident(), self.gpu))
 
     def install(self, patch: pytest.MonkeyPatch) -> None:
-        patch.setattr(torch.cuda, "is_initialized", lambda: True)
-        patch.setattr(torch.cuda, "is_current_stream_capturing", lambda: self.capturing)
         patch.setattr(torch.cuda, "Stream", lambda device: FakeStream(self, GPU))
         patch.setattr(torch.cuda, "current_stream", lambda device: self.current)
         patch.setattr(torch.cuda, "stream", self._using)
         patch.setattr(Tensor, "record_stream", lambda _, stream: self.note("record", stream))
-        patch.setattr(Tensor, "is_cpu", False, raising=False)
 
     def complete_copies(self) -> None:
         for stream in {call.stream for call in self.calls}:
@@ -115,49 +105,34 @@ class FakeCuda(TorchFunctionMode):
             target, source = arguments
         else:
             source = arguments[0]
-            target = torch.full_like(source, torch.nan)
+            target = torch.full_like(source, 0xFF)
         self.current.queue.append(lambda: target.copy_(source))
         return target
 
 
-class CudaCopies(StreamCopies):
-    """Takes all parameters to be on the `GPU`."""
-
-    def __init__(self) -> None:
-        super().__init__(GPU)
-
-    def to_device(self, memory: Tensor, device: torch.device) -> Tensor:
-        return super().to_device(memory, GPU)
+@pytest.fixture
+def cuda(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeCuda]:
+    with FakeCuda() as made:
+        made.install(monkeypatch)
+        yield made
 
 
-def test_where_cuda_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
+def workspace() -> Workspace:
+    made = Workspace(HOST)
+    made._copies = StreamCopies(GPU)
+    return made
+
+
+def test_where_cuda_is_called(cuda: FakeCuda) -> None:
     """Copies are on streams of their own, and all calls in the thread that trains."""
-    monkeypatch.setattr(async_model_sync, "BUCKET", 5)
-    cuda = FakeCuda()
-    cuda.install(monkeypatch)
-    model = net()
-    shared = SharedState(1, 26, "float32")
-    vector = shared.state[0]
-    lock = threading.RLock()
-    with cuda:
-        sync = AsyncModelSync(inspect_model(model), shared, lambda span: lock, CudaCopies())
-        expected = to_vector(model)
-        for step in range(50):
-            with lock:
-                shared.earlier.before_change(0, MIXED)
-                vector += 1.0
-            expected += 1.0
-            if step % 3:
-                with torch.no_grad():
-                    for each in model.parameters():
-                        each += 0.5
-                expected += 0.5
-            sync.step()
-            cuda.complete_copies()
-        sync.sync()
-        sync.close()
-    np.testing.assert_allclose(vector, expected, rtol=1e-5)
-    np.testing.assert_array_equal(to_vector(model), vector)
+    space = workspace()
+    for step in range(3):
+        [values] = space.upload([np.full(5, step, np.float32)])
+        download = space.download([values + 1])
+        assert not download.has_arrived()
+        cuda.complete_copies()
+        assert download.arrays()[0].tolist() == [step + 1] * 5
+    space._copies.wait()
 
     assert {call.thread for call in cuda.calls} == {threading.get_ident()}
     copies = [call for call in cuda.calls if call.name in ("copy_", "to")]
@@ -167,79 +142,38 @@ def test_where_cuda_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
 
     # The values are complete before they are read, and their memory is kept until then.
     names = " ".join(call.name for call in cuda.calls if call.name not in ("pin", "synchronize"))
-    assert re.fullmatch("(to record wait |wait copy_ copy_ query record )+", f"{names} ")
+    assert re.fullmatch("(to record wait wait copy_ record copy_ query )+", f"{names} ")
     for before, call in pairwise(cuda.calls):
         if call.name == "record":
             assert call.stream is (cuda.training if before.name == "to" else before.stream)
 
 
-def test_a_step_that_a_graph_captures_calls_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The thread may have work meanwhile, which it does without CUDA."""
-    cuda = FakeCuda()
-    cuda.install(monkeypatch)
-    model = net()
-    shared = SharedState(1, 26, "float32")
-    vector = shared.state[0]
-    with cuda:
-        sync = AsyncModelSync(
-            inspect_model(model), shared, lambda span: nullcontext(), CudaCopies(), thread=False
-        )
-        sync.step()
-        sync.step()
-        cuda.complete_copies()
-        cuda.capturing = True
-        sync.step()
-        assert sync.synchronise_next()
-        sync.step()
-        cuda.capturing = False
-        sync.sync()
-    np.testing.assert_array_equal(to_vector(model), vector)
+def test_a_download_arrives_without_a_call_of_cuda(cuda: FakeCuda) -> None:
+    """So the courier's thread does not break a graph that the script records."""
+    download = workspace().download([torch.ones(5)])
+    cuda.capturing = True
+    assert not download.has_arrived()
+    cuda.complete_copies()
+    assert download.has_arrived()
+    assert download.arrays()[0].tolist() == [1] * 5
 
 
-@pytest.mark.parametrize("device", ["cpu", "without streams", "with streams"])
-def test_a_wait_for_peers_pays_for_its_copies(device: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    cuda = FakeCuda()
-    if device != "cpu":
-        cuda.install(monkeypatch)
-    inventory = inspect_model(net())
-    shared = SharedState(1, 26, "float32")
-    with cuda:
-        if device == "with streams":
-            sync = AsyncModelSync(inventory, shared, lambda span: nullcontext(), CudaCopies())
-        else:
-            sync = ModelSync(inventory, shared)
-        assert (sync.hand_over_step() > 0) == (device != "cpu")
-        sync.close()
-
-
-def test_a_copy_reads_what_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_download_has_the_values_of_its_start(cuda: FakeCuda) -> None:
     """The script may change the model before the copy is made."""
-    cuda = FakeCuda()
-    cuda.install(monkeypatch)
-    model = net()
-    before = to_vector(model)
-    with cuda:
-        shared = SharedState(1, 26, "float32")
-        sync = AsyncModelSync(
-            inspect_model(model), shared, lambda span: nullcontext(), CudaCopies(), thread=False
-        )
-        sync.step()
-        with torch.no_grad():
-            for each in model.parameters():
-                each.fill_(0)
-        cuda.complete_copies()
-        sent: Tensor = sync._buckets[0].memory
-        np.testing.assert_array_equal(sent.numpy(), before)
+    values = torch.ones(5)
+    download = workspace().download([values])
+    values.zero_()
+    cuda.complete_copies()
+    assert download.arrays()[0].tolist() == [1] * 5
 
 
 @pytest.mark.parametrize(("allowed_mb", "pinned"), [("0", 0), ("3", 1), ("4", 2), ("100", 3)])
 def test_pinned_memory_is_bounded(
-    monkeypatch: pytest.MonkeyPatch, allowed_mb: str, pinned: int
+    cuda: FakeCuda, monkeypatch: pytest.MonkeyPatch, allowed_mb: str, pinned: int
 ) -> None:
     """torch takes 2 MiB for 1.2 MB."""
     monkeypatch.setenv("DECENT_PINNED_MB", allowed_mb)
-    copies = CudaCopies()
-    with FakeCuda() as cuda:
-        for _ in range(3):
-            assert len(copies.host_memory(300_000, torch.float32)) == 300_000
+    copies = StreamCopies(GPU)
+    buffers = [copies.host_memory(300_000, torch.float32) for _ in range(3)]
+    assert [*map(len, buffers)] == [300_000] * 3
     assert len(cuda.calls) == pinned

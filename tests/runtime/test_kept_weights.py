@@ -10,7 +10,6 @@ from torch import Tensor, nn
 
 from decent.errors import ModelError
 from decent.model.kept_weights import KeptWeights
-from decent.runtime.shared.earlier_values import MIXED
 from decent.runtime.training_process.gossip import Gossip
 from runtime.scripts import net
 from runtime.test_training_scripts import make as make
@@ -112,9 +111,7 @@ def train(model: nn.Module, optimizer: Any, gossip: Any = None, change: float = 
         for each in model.parameters():
             each.grad = torch.randn(each.shape, generator=generator).to(each.dtype)
         if gossip is not None:
-            shared = gossip._session.shared
-            shared.earlier.before_change(0, MIXED)
-            shared.state[0] += change
+            gossip._session.communicator.mix(change)
         optimizer.step()
         if gossip is not None:
             gossip.step()

@@ -29,6 +29,9 @@ class SlowSession:
         self.exchanged_bytes = int(min(self.now_s, self._flows_s))
         self.met_step = int(self.now_s >= self._met_s)
 
+    def pause(self, seconds: float) -> None:
+        self.sleep(seconds)
+
     def keep_current(self, values: object) -> None: ...
 
     def flush(self, within_s: float) -> None: ...

@@ -12,26 +12,21 @@ from torch import nn
 from decent.errors import ModelError
 from decent.model.inventory import inspect_model
 from decent.model.vector import to_vector
-from decent.runtime.shared.locks import TrainingLock
-from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training_process.model_sync import ModelSync
 from decent.runtime.training_process.optimizer_hooks import OptimizerHooks
+from decent.worker.jobs import SetResidual
+from runtime.host import Training
 from runtime.scripts import net
 
 
-def hooks(
-    model: nn.Module,
-    *optimizers: torch.optim.Optimizer,
-    slots: int = 1,
-    values: int = 26,
-    has_residual: bool = False,
-) -> tuple[OptimizerHooks, SharedState, ModelSync]:
-    """The hooks for `model`, the state that its communicator would write, and its `ModelSync`."""
-    shared = SharedState(slots, values, "float32")
-    lock = TrainingLock(shared.fd)
-    sync = ModelSync(inspect_model(model), shared, lambda part: lock, every_step=has_residual)
-    made = OptimizerHooks(inspect_model(model), [*optimizers], sync, shared, lock, has_residual)
-    return made, shared, sync
+def hooks(model: nn.Module, *optimizers: torch.optim.Optimizer) -> tuple[OptimizerHooks, Training]:
+    """Return the hooks for `model`, and both ends of its jobs."""
+    training = Training(model, optimizers)
+    return OptimizerHooks(inspect_model(model), [*optimizers], training.runner), training
+
+
+def set_residual(training: Training, own: float, values: Any) -> None:
+    training.host.add(SetResidual(own, np.asarray(values, np.float32)))
+    training.runner.serve()
 
 
 @contextmanager
@@ -67,7 +62,7 @@ def test_a_short_unfreezing_is_noticed() -> None:
     model = net()
     model.get_parameter("2.weight").requires_grad_(False)
     optimizer = sgd(model)
-    with registered(hooks(model, optimizer, values=18)[0]):
+    with registered(hooks(model, optimizer)[0]):
         model.get_parameter("2.weight").requires_grad_(True)
         with pytest.raises(ModelError, match=r"2\.weight has become learnable"):
             optimizer.step()
@@ -103,21 +98,21 @@ def test_a_residual_reaches_every_gradient_once(sparse: bool) -> None:
 
     model = Words(sparse)
     optimizers = [sgd(model.table), Wrapper(sgd(model.unused))]
-    found, shared, sync = hooks(model, *optimizers, slots=2, values=16, has_residual=True)
+    found, training = hooks(model, *optimizers)
     with registered(found):
-        shared.state[1] = np.arange(16)
+        set_residual(training, 0.0, np.zeros(16))
         before = to_vector(model)
         with pytest.raises(ArithmeticError):
             optimizers[1].step(fail)
         model.unused.zero_grad()
-        shared.residual[:] = [0.0, 0.5]
+        set_residual(training, 0.0, 0.5 * np.arange(16))
         model.table(torch.tensor([3])).sum().backward()
         for each in optimizers:
             each.step()
-        sync.step()
+        training.end_step()
         gradient = 0.5 * np.arange(16)
         gradient[6:8] += 1.0
-        np.testing.assert_allclose(shared.state[0], before - gradient, atol=1e-6)
+        np.testing.assert_allclose(training.settle(), before - gradient, atol=1e-6)
 
 
 @pytest.mark.parametrize("fused", [False, True])
@@ -126,13 +121,12 @@ def test_a_residual_is_not_scaled_with_the_loss(fused: bool) -> None:
     model = nn.Linear(2, 1, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0, fused=fused)
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
-    found, shared, sync = hooks(model, optimizer, slots=2, values=2, has_residual=True)
+    found, training = hooks(model, optimizer)
     with registered(found):
-        shared.state[1] = [1.0, 2.0]
-        shared.residual[:] = [0.0, 0.5]
+        set_residual(training, 0.0, [0.5, 1.0])
         before = to_vector(model)
         scaler.scale(model(torch.ones(1, 2)).sum()).backward()
         scaler.step(optimizer)
         scaler.update()
-        sync.step()
-        np.testing.assert_allclose(shared.state[0], before - [1.5, 2.0], atol=1e-5)
+        training.end_step()
+        np.testing.assert_allclose(training.settle(), before - [1.5, 2.0], atol=1e-5)

@@ -1,30 +1,27 @@
 """Training hands over its parameters when its communicator needs them, in virtual time.
 
-The models are torch modules with a memory of their own, as in a real run.
+The models have a memory of their own, as in a real run.
 """
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+import math
+from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 import pytest
-import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from torch import nn
 from worker.common import examples
 
 from decent.dynamics import PlainGossip
-from decent.model.inventory import inspect_model
-from decent.runtime.communicator.demand import MAX_AGE, ParameterCopyRequests
+from decent.runtime.communicator.host_copy import MAX_AGE, HostCopy
 from decent.runtime.shared.network_model import Network
-from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training_process.model_sync import ModelSync
 from decent.schedule import Never, Poisson, Schedule
 from decent.simulation.cluster import Cluster, Pace
+from decent.store import ModelStore
 from decent.testing import SameMachine
 from decent.topology import Link, Topology, family
-from decent.worker import Driver, Limits, RunSettings, Worker
+from decent.worker import Driver, Limits, RunSettings, Worker, jobs
 from decent.worker.context import LocalPeers
 from decent.worker.deferred import ParametersLocked
 from decent.worker.pace import StepClock
@@ -35,56 +32,55 @@ LIMITS = Limits(chunk=4, retry_least_s=1000.0)
 
 
 class TrainedWorker:
-    """A worker whose steps change a model. `copied` counts the values that were synchronised, and
+    """A worker whose steps change a model. `copied` counts the values that were read, and
     `ages` has the steps that the values lacked each time that they were used."""
 
     def __init__(self, me: int, topology: Topology, schedule: Schedule, near: bool) -> None:
-        self.model = nn.Linear(VALUES, 1, bias=False).double()
-        self.shared = SharedState(1, VALUES, "float64", chunk=LIMITS.chunk)
-        self.sync = ModelSync(inspect_model(self.model), self.shared, self._lock)
-        self.shared.begin(0)
+        self.model = np.random.default_rng(me).normal(size=VALUES)
+        self._store = ModelStore.of_array(self.model)
+        local_peers = SameMachine() if near else LocalPeers()
         self.worker = Worker(
             me,
             topology,
             PlainGossip(),
             schedule,
-            self.shared.state,
+            self.model[None].copy(),
             RunSettings(limits=LIMITS, steps=STEPS),
-            Driver(clock=StepClock(), local_peers=SameMachine() if near else LocalPeers()),
+            Driver(clock=StepClock(), local_peers=local_peers, store=self),
         )
-        self.demand = ParameterCopyRequests(self.worker, self.shared)
+        self.host = HostCopy(self.worker, share=math.inf)
         self._before_use = self.worker.context.before_use
         self.worker.context.before_use = self._note_age
-        self.total = self.shared.state[0].copy()
+        self.total = self.model.copy()
         """what this worker had at the start, and all its steps"""
         self.ages: list[int] = []
         self.copied = 0
 
-    @contextmanager
-    def _lock(self, part: slice) -> Iterator[None]:
-        self.copied += part.stop - part.start
-        yield
+    def run_now(
+        self, numbered: Sequence[jobs.Numbered], step: int, observe: jobs.Observe
+    ) -> dict[int, Any]:
+        results = self._store.run_now(numbered, step, observe)
+        self.host.taken = numbered[-1][0]
+        self.copied += sum(len(results[k]) for k, job in numbered if isinstance(job, jobs.Read))
+        return results
 
     def _note_age(self, chunk: int, wait: bool) -> None:
         self._before_use(chunk, wait)
-        self.ages.append(self.shared.steps - int(self.shared.copied[chunk]))
+        self.ages.append(self.worker.context.clock.steps - int(self.host._copied[chunk]))
 
     def step(self) -> None:
-        change = np.random.default_rng([self.worker.me, self.shared.steps]).normal(size=VALUES)
+        self.host.queue_changes()
+        self.host.ask_for_planned()
+        steps = self.worker.context.clock.steps
+        change = np.random.default_rng([self.worker.me, steps]).normal(size=VALUES)
         self.total += change
-        self.model.weight.data += torch.from_numpy(change)
-        self.demand.schedule_next_copy()
-        self.sync.step()
-        self.shared.count_step(self.worker.context.now_s)
-        if self.shared.steps == STEPS:
-            self.sync.sync()
+        self.model += change
 
 
 def train(
     rate: float, link: Link, schedule: Schedule | None = None, near: bool = False
 ) -> list[TrainedWorker]:
     """Train three workers to the end; check that the merged model has all their steps."""
-    torch.manual_seed(0)
     topology = family("ring", 3, rate=rate)
     trained = [TrainedWorker(me, topology, schedule or Poisson(), near) for me in range(3)]
     cluster = Cluster(
@@ -92,6 +88,7 @@ def train(
         Network(topology, link),
         learner=lambda worker: trained[worker.me].step(),
         paces=[Pace(1.0, 0.1)] * 3,
+        has_late_jobs=True,
     )
     cluster.run()
     mean = np.mean([each.total for each in trained], axis=0)
@@ -126,30 +123,37 @@ def test_without_an_exchange_nothing_is_copied() -> None:
 
 
 def test_a_request_waits_for_one_step_at_most() -> None:
-    """It gets older values if training had no time to copy, or pauses for an evaluation."""
+    """It gets older values if training pauses for an evaluation, or has no time to copy."""
     each = TrainedWorker(0, family("ring", 3), Poisson(), near=False)
-    shared, context = each.shared, each.worker.context
+    worker = each.worker
+    context = worker.context
+    worker.jobs.on_added = lambda: None
 
-    def steps_end(count: int) -> None:
-        for _ in range(count):
-            context.now_s = shared.steps + 1.0
-            shared.count_step(context.now_s)
-            context.clock.advance(shared.steps, context.now_s)
+    def end_step() -> None:
+        step = context.clock.steps + 1
+        context.now_s = float(step)
+        worker.run_jobs(step)
+        context.clock.advance(step, context.now_s)
 
     context.clock.advance(0, 0.0)
-    steps_end(1)
-    context.before_use(3, True)
-    steps_end(1)
+    end_step()
+    context.before_use(5, True)
+    end_step()
     for now_s in (2.0, 3.9):
         context.now_s = now_s
         with pytest.raises(ParametersLocked):
-            context.before_use(3, True)
-    assert shared.wanted.tolist() == [3] * 6
+            context.before_use(5, True)
     context.now_s = 4.1
-    context.before_use(3, True)
-    steps_end(1)
-    context.before_use(3, True)
-    each.sync.step()
-    steps_end(1)
-    assert shared.copied.tolist() == [4] * 6
-    context.before_use(3, True)
+    context.before_use(5, True)
+    end_step()
+    assert each.copied == VALUES
+    context.before_use(5, True)
+    assert each.ages == [1, 2, 0]
+
+    each.host._share = 0.02
+    each.host.on_jobs_done(1, took_s=1.0)
+    for _ in range(3):
+        end_step()
+        context.before_use(5, True)
+    assert each.ages[3:] == [1, 2, 3]
+    assert not worker.jobs.waiting
