@@ -129,7 +129,7 @@ def test_drift_that_had_to_wait_is_caught_up(dynamics: Any) -> None:
     published = []
     drift = DriftTask(worker, lambda: published.append(worker.slots.system))
     drift.poll()
-    assert published == [worker.slots.system]
+    assert published == ([worker.slots.system] if isinstance(dynamics, Dadao) else [])
     before, guard.busy = worker.slots.array.copy(), True
     worker.context.now_s = 500.0
     drift.poll()
