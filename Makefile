@@ -54,7 +54,7 @@ demo:
 # Real runs wait for much of their time, so there are more processes than cores.
 JOBS ?= $(shell $(PYTHON) -c 'import os; print(min(8, 1 + os.cpu_count()))')
 PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder
-CORE := dynamics machine merge schedule transport \
+CORE := dynamics machine merge schedule store transport \
 	$(patsubst %,real/test_%.py,attached faults training) \
 	$(patsubst %,worker/test_%.py,conservation dense exchanges gossip reduction)
 test:
@@ -63,10 +63,10 @@ test:
 	@$(call timed,tests,$(PYTEST) $(addprefix tests/,$(or $(PART),$(CORE))))
 
 test-rest: $(DEV)
-	@$(call timed,tests,$(PYTEST) $(addprefix --ignore=tests/,$(CORE)))
+	@$(call timed,tests,$(PYTEST) $(addprefix --ignore=tests/,$(CORE) gpu))
 
 # The parts of test-all, with their folders in tests/. `others` has all that are not named here.
-LONG_workers := worker stories machine fuzz quality
+LONG_workers := worker store stories machine fuzz quality
 LONG_launcher := launcher real runtime chaos
 LONG_scripts := attached integrations notebooks devices finetune
 LONG_experts := experts

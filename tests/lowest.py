@@ -45,6 +45,7 @@ TESTS_OF_DEPENDENCIES = [
     "transport/test_shared.py",
     "transport/test_versions.py",
     "transport/test_zeromq.py",
+    "store",
     "worker/test_dense.py",
 ]
 WITH_NEWER_TYPES = [

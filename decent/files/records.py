@@ -281,8 +281,6 @@ class WorkerResult(TypedDict, total=False):
     """the weight of its model in the merge, 0 if it was left out; missing before `merge()`"""
     unchanged: bool
     """`true` if its script never changed the parameters"""
-    stale_since: int
-    """the step whose parameters it sent until the merge, if that was long before its end"""
     parameters: int
     """the number of learnable parameters"""
     buffers: dict[str, dict[str, Any]]

@@ -1,4 +1,4 @@
-"""Warn about workers whose model updates were outliers, stale or empty.
+"""Warn about workers whose model updates were outliers, unsent or empty.
 
 Every worker knows the verdicts on all means in which it took part (see `worker.means.screening`).
 So the summary of each machine names the workers of other machines too.
@@ -16,7 +16,7 @@ OFTEN = 3
 
 
 def warn_of_changes(results: Sequence[WorkerResult], is_cut_short: bool = False) -> list[str]:
-    """Return warnings about workers whose updates were outliers, stale or empty.
+    """Return warnings about workers whose updates were outliers, unsent or empty.
 
     If a worker's run `is_cut_short`, unsent changes show a slow link only for those that merged.
     """
@@ -41,12 +41,6 @@ def warn_of_changes(results: Sequence[WorkerResult], is_cut_short: bool = False)
             "If the workers' data differ, give all the same number of steps"
         )
     found += [
-        f"worker {each['id']} sent parameters of step {each['stale_since']} until the merge, so "
-        "the others lacked what it learned later"
-        for each in results
-        if each.get("stale_since")
-    ]
-    found += [
         f"worker {each['id']} could not send {share:.0%} of its changes in time, so the merged "
         "model is worse than it could be. Use fewer workers or a faster link, or train an adapter"
         for each in results
@@ -60,16 +54,6 @@ def warn_of_changes(results: Sequence[WorkerResult], is_cut_short: bool = False)
             "send. Check that the script calls optimizer.step(), with a learning rate above 0"
         )
     return found
-
-
-def describe_missing_updates(result: WorkerResult) -> str:
-    """Return an error message if a worker only ever sent its initial parameters; else ""."""
-    if result.get("stale_since") != 0:
-        return ""
-    return (
-        "sent its initial parameters until the merge: what it learned was not copied from the "
-        "model. Please report this as a bug"
-    )
 
 
 def workers_in_counter(results: Sequence[WorkerResult], counter: str) -> list[int]:

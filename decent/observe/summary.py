@@ -319,7 +319,6 @@ def find_faults(outcome: Outcome, apart: bool = False) -> list[FaultRecord]:
         for result in ended:
             what = _describe_bad_exit(result, apart)
             what = what or _describe_missing_exchanges(result, len(ended))
-            what = what or changes.describe_missing_updates(result)
             if what:
                 found.append(_make_fault(result["id"], what))
     found += _model_file_faults(outcome)

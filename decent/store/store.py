@@ -47,8 +47,6 @@ class ModelStore:
         """Returns the device on which a new reference of so many bytes is to be."""
         self.rate_factor = 1.0
         self.residual: jobs.SetResidual | None = None
-        self.looked_at = 0
-        """The latest step whose parameters a job has encoded or read."""
         self._looking: list[Numbered] = []
         self._terms = defaultdict[int, dict[int, list[Term]]](dict)  # by reference and piece
         self._added: Tensor | None = None  # by all jobs to the sample, once one was asked for
@@ -232,7 +230,6 @@ class ModelStore:
                 if isinstance(job, jobs.Sample):
                     deliver(self._sample(number))
                     continue
-                self.looked_at = step
                 if isinstance(job, jobs.Read):
                     deliver(_at_hand({number: self._read(job.span)}))
                 elif isinstance(job, jobs.Encode) and job.reference in self.references:

@@ -21,9 +21,9 @@ from decent.runtime.shared.network_model import Network
 from decent.schedule import stream
 from decent.simulation.churn import ChurnReplay
 from decent.simulation.cluster import Cluster, Pace
+from decent.store import ModelStore
 from decent.topology import Link
 from decent.transport import configured
-from decent.store import ModelStore
 from decent.worker import Driver, Packet, Worker
 from decent.worker.wire.messages import GROUP, Mix, Training
 

@@ -2,11 +2,10 @@
 
     identical_gradients.py DEVICE VALUES STEPS STEP_S SHRINK
 
-SHRINK divides the size of the model. It prints what `measure_copies` shows.
+SHRINK divides the size of the model.
 """
 
 import json
-import statistics
 import sys
 import time
 
@@ -33,7 +32,6 @@ class Adam(torch.optim.Adam):
 
 optimizer = Adam(model.parameters())
 factors = []
-arrivals = set()
 step_s *= 1 + 0.2 * decent.world().me
 with decent.Gossip(model, optimizer, steps=steps) as gossip:
     session = gossip._session
@@ -41,15 +39,9 @@ with decent.Gossip(model, optimizer, steps=steps) as gossip:
     for _ in range(steps):
         end_s = max(end_s + step_s, time.perf_counter() + step_s / 2)
         time.sleep(end_s - time.perf_counter())
-        arrivals.add(session._stored.store.looked_at)
         optimizer.step()
         gossip.step()
         factors.append(session.lr_factor)
-    waited_s = torch.strict.current_stream().waited_s if device == "strict" else 0.0
-found = {
-    "interval": steps / len(arrivals),
-    "waited_ms": 1e3 * waited_s / steps,
-    "factor": statistics.mean(factors[steps // 2 :]),
-    "peak": max(factors),
-}
+    shared = session.shared.counters()["means"]
+found = {"interval": steps / shared, "peak": max(factors)}
 print("said", json.dumps({"found": found}))

@@ -211,8 +211,8 @@ def test_stream_copies_need_no_wait_but_that_for_their_flag() -> None:
     received = copies.host_memory(4, torch.float32)
     for step in range(2):
         torch.strict.sleep(LAG_S)
-        values = copies.to_device(sent.fill_(step), device) + 1
-        has_arrived = copies.to_host(values, received)
+        values = copies.to_device(sent.fill_(step)) + 1
+        has_arrived = copies.to_host([values], [received])
         assert not has_arrived()
         poll(has_arrived)
         assert received.tolist() == [step + 1] * 4

@@ -66,12 +66,11 @@ def _refused(job: Job) -> str:
 LOW_PRECISION = """
 import time, torch, decent
 from pathlib import Path
-from decent.runtime.training_process import async_model_sync
-from runtime.test_async_model_sync import DelayedCopies
+from runtime.late_results import delay_results
 
 me = decent.world().me
 if me == 0:
-    async_model_sync.copies_for = lambda model, several: DelayedCopies(looks=3)
+    delay_results()
 model = torch.nn.Sequential(torch.nn.Linear(300, 200), torch.nn.Linear(200, 1)).bfloat16()
 optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
 with decent.Gossip(model, optimizer) as gossip:

@@ -72,15 +72,3 @@ def test_workers_that_learn_nothing_are_named(job: Job) -> None:
     summary, _ = run(job, 2, "steps = 25", fault="x.grad.zero_()")
     [notice] = summary["notices"]
     assert "never changed the parameters" in notice
-
-
-def test_a_worker_that_sends_nothing_of_what_it_learns_has_failed(job: Job) -> None:
-    broken = (
-        "from decent.runtime.training_process import model_sync, session\n"
-        "session.peers.COPY_S = 0\n"
-        "if me: model_sync.ModelSync._step = lambda self: None"
-    )
-    summary, _ = run(job, 2, broken)
-    [fault] = summary["faults"]
-    assert fault["worker"] == 1
-    assert "sent its initial parameters" in fault["what"]

@@ -147,14 +147,13 @@ def test_whole_means_over_sockets_end_with_a_rounded_merge(project: Project) -> 
 
 
 ON_A_DEVICE = """
-from decent.runtime.training_process import async_model_sync
-from runtime.test_async_model_sync import DelayedCopies
+from runtime.late_results import delay_results
 
-async_model_sync.copies_for = lambda inventory, several: DelayedCopies(looks=3)
+delay_results()
 """
 
 
-def test_models_that_are_copied_late_as_on_gpus_lose_no_step(project: Project) -> None:
+def test_results_that_come_late_as_from_gpus_lose_no_step(project: Project) -> None:
     run = project.launch(ON_A_DEVICE + TWO_LESSONS, 2, "work.shared=false")
     run.check_merged([0, 1])
     check_nothing_is_lost(run, 2)

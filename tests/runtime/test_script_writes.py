@@ -135,4 +135,3 @@ def test_a_parameter_of_any_size_is_read_while_training(sizes: tuple[int, ...]) 
             parameter.data.fill_(step)
         training.end_step()
         assert (training.host.vector == step).all()
-        assert training.stored.store.looked_at == step

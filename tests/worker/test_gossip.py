@@ -217,7 +217,7 @@ def test_an_edge_is_repaired_without_disturbing_the_models(
     c.run(200)
     assert c.finished()
     assert max(spreads) < 3  # the parameters themselves are 100 steps large
-    assert np.mean(spreads[-10:]) < 1.2
+    assert np.mean(spreads[-10:]) < np.hypot(1.2, has_late_jobs)  # which add one step
     model = exchanges(c.workers[1]).edges[2].model
     assert model.generation
     assert model.is_settled
@@ -229,7 +229,7 @@ def test_a_worker_that_comes_late_joins_in(has_late_jobs: bool) -> None:
     faults = [testing.kill(3), testing.rejoin(3, at_s=25)]
     c = gossip(family("circulant", 6), 60, faults=faults, has_late_jobs=has_late_jobs).run(200)
     assert c.merges[0].among == tuple(range(6))
-    assert spread(c) < 1.5
+    assert spread(c) < 1.5 + has_late_jobs  # which leave each model a step ahead
 
 
 @in_both_modes

@@ -11,6 +11,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
 from functools import partial
@@ -59,6 +60,10 @@ class OwnModel(Enum):
     """until the merge begins, because peers that still train change the parameters"""
     BEING_COPIED = auto()
     """so the merged model may not replace them yet"""
+
+
+class Closed(BaseException):
+    """An error has ended the script's wait, so training will run no further job."""
 
 
 class Communicator:
@@ -176,8 +181,9 @@ class Communicator:
     def run(self) -> None:
         """Serve until training asks to end. Raises EOFError if the training process has ended."""
         self.worker.start(self.now())
-        while not self._may_end():
-            self.serve_once(1.0 if self.shared.steps else PUBLISH_S)  # to find new peers soon
+        with suppress(Closed):
+            while not self._may_end():
+                self.serve_once(1.0 if self.shared.steps else PUBLISH_S)  # to find new peers soon
         self.worker.close(self.now())
         self._send_to_training(answers.FinalStats(self.worker.context.stats.as_dict()))
 
@@ -278,7 +284,7 @@ class Communicator:
             self._wait_for_training(JOBS_POLL_S)
             for command in map(commands.decode, self._messages()):
                 if isinstance(command, commands.CloseCommunicator):
-                    raise EOFError  # an error has ended the script's wait
+                    raise Closed
                 if isinstance(command, commands.JobsDone | commands.ScriptWrote):
                     self._obey(command)
                 else:

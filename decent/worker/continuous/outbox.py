@@ -34,6 +34,7 @@ class SendRound:
     collectors: list[int]  # none if it goes straight to all peers
     bits: int = 0  # for each value in the dense code; 0 in a sparse round
     factor_bits: float = 0.0  # for each value, in a round in factors
+    rate: float = 0.0  # for which the latest piece was asked
     asked: int = 0  # the pieces that the store was asked to encode
     done: int = 0  # the pieces that were sent
     share: float = 1.0  # of the values that it sends, or that the sparse code would in its bits
@@ -85,7 +86,7 @@ class Outbox:
         """Return the code in which a piece of this `size` is to be sent."""
         budget = self._budget
         values = self._replica.slots.values
-        rate = budget.bytes_per_second(round.seconds)
+        round.rate = rate = budget.bytes_per_second(round.seconds)
         link_bits = 8 * rate * round.seconds / values  # may have fallen in this round
         bits = round.bits or min(round.factor_bits, link_bits)
         if round.bits and link_bits < 1 / 2 and self.is_paced:
@@ -98,7 +99,7 @@ class Outbox:
 
     def send(self, round: SendRound, changes: Changes, coded: Coded, weight: float) -> None:
         """Send a piece's changes to all peers."""
-        rate = self._budget.bytes_per_second(round.seconds)
+        rate = self._rate_of(round)
         if isinstance(coded.vector, DenseVector):  # factors send some of every value
             round.share = sparse.density_for_bits(coded.vector.bits)
         elif changes.job.code is Code.LARGEST:
@@ -106,6 +107,10 @@ class Outbox:
         if coded.layers == IN_FACTORS:
             self._context.stats.count_factors(changes.size, coded.payload.nbytes)
         self._broadcast(changes.piece, coded, rate, weight)
+
+    def _rate_of(self, round: SendRound) -> float:
+        """A rate that has fallen since a piece was asked for would hold up all later ones."""
+        return max(round.rate, self._budget.bytes_per_second(round.seconds))
 
     def broadcast_share(self, rate: float, round_s: float, size: int, sends_sums: bool) -> float:
         """Return the share of a piece's `size` values that a sparse round can send to all."""
@@ -134,7 +139,7 @@ class Outbox:
                 nbytes += self._send_proposal(stripe, coded, round.collectors)
         if not integers.any():
             return None
-        rate = self._budget.bytes_per_second(round.seconds)
+        rate = self._rate_of(round)
         self._reserve_uplink_time(nbytes, nbytes / (len(round.collectors) - 1) / rate)
         sent = integers * unit
         replica.own.proposed[changes.piece] = positions, sent.astype(values.dtype)

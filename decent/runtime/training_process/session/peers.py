@@ -45,9 +45,7 @@ from decent.worker.memos import ReceivedMemo
 ANSWER_S = 30.0
 """how long the communicator may take to answer, beyond what it waits for itself"""
 MANY_STEPS = 20
-"""local steps after which a worker is expected to have changed its model, and to have sent that"""
-COPY_S = 5.0
-"""time in which the parameters of any model reach the communicator"""
+"""local steps after which a worker is expected to have changed its model"""
 
 
 class PeerSession(Session):
@@ -193,8 +191,6 @@ class PeerSession(Session):
 
     def end_training(self) -> dict[str, Any]:
         steps = self.shared.steps - self._first_step
-        copied = max(0, self._stored.store.looked_at - self._first_step)
-        shared = self.shared.counters()["shared_steps"] - self._first_step
         self._stored.learnable.check()
         if not self.common_model.has_ended:
             self.common_model.restore_own_changes()
@@ -203,9 +199,6 @@ class PeerSession(Session):
         if not self._stored.has_changed():
             is_expected = steps >= MANY_STEPS and self._world.config.script.is_set
             return {"unchanged": True} if is_expected else {}
-        lacking_s = (self._now_s() - self._began_s) * (shared - copied) / max(1, steps)
-        if shared - copied > max(MANY_STEPS, steps / 2) and lacking_s > COPY_S:
-            return {"stale_since": copied and copied + self._first_step}
         return {}
 
     def checkpoint_step(self, last: int, every: int) -> float:
