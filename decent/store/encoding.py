@@ -53,7 +53,10 @@ class Encoding:
         spans = reference.spans[pieces.start : pieces.stop]
         self._spans = [slice(each.start - self._start, each.stop - self._start) for each in spans]
         held = [reference.held.get(piece, ()) for piece in pieces]
-        self._held = Update(reference, pieces, held) if any(held) else None
+        may_tile = self._code in DENSE_CODES and parameters.may_be_tiled
+        may_tile &= self._jobs[0].set_aside is None
+        self._held = Update(reference, pieces, held, may_tile) if any(held) else None
+        self._tiles = self._held.tiles if self._held else self._space.tiles(self._size, may_tile)
         self._samples: list[Tensor] = []  # of all pieces in turn, by tile
         self._zeros: list[list[Tensor]] = [[] for _ in pieces]
 
@@ -63,18 +66,23 @@ class Encoding:
         norms = self._space.empty(rows, self._parameters.dtype)
         is_dense = self._code in DENSE_CODES
         bits = 1 if self._code is Code.SIGNS else 2
+        tiles = self._tiles
+        outputs = []
         if is_dense:
             scales = self._space.empty((rows * 32, 1), torch.float32)
             codes = self._space.empty((rows * bits, GROUP), torch.int32)
             gains = self._space.empty(rows, torch.float32)
-        for tile in self._tiles():
-            values = self._difference(tile, step)
-            own = slice(tile.start // ROW, padded(tile.stop) // ROW)
-            vector_norm(values.view(-1, ROW), dim=1, out=norms[own])
-            self._look_at(tile, values)
+            outputs = [tiles.split(scales, GROUP), tiles.split(codes, ROW // bits)]
+            outputs += [tiles.split(gains, ROW)] * (bits - 1)
+        encode = self._encode_signs if bits == 1 else self._encode_two_bits
+        each_tile = zip(tiles.split(self._integers), tiles.split(norms, ROW), *outputs, strict=True)
+        for tile, (integers, own_norms, *own_outputs) in enumerate(each_tile):
+            values = self._difference(tile, integers, step)
+            size = padded(values.numel())
+            vector_norm(self._space.scratch(0, size, values.dtype, ROW), dim=1, out=own_norms)
+            self._look_at(tile * tiles.step, values)
             if is_dense:
-                outputs = _part(scales, own, 32), _part(codes, own, bits), gains[own]
-                self._encode_dense(values.view(-1, GROUP), *outputs)
+                encode(size, *own_outputs)
         arrays = []
         for number, piece, job, span in self._each_piece():
             own = slice(span.start // ROW, padded(span.stop) // ROW)
@@ -90,24 +98,18 @@ class Encoding:
     def _each_piece(self) -> zip[tuple[int, int, Encode, slice]]:
         return zip(self._numbers, self._pieces, self._jobs, self._spans, strict=True)
 
-    def _tiles(self) -> list[slice]:
-        may_be_tiled = (
-            self._code in DENSE_CODES
-            and self._parameters.may_be_tiled
-            and (self._held is None or self._held.may_be_tiled)
-            and self._jobs[0].set_aside is None
-        )
-        return self._space.tiles(self._size) if may_be_tiled else [slice(0, self._size)]
-
-    def _difference(self, tile: slice, step: int) -> Tensor:
-        """Return d in scratch buffer 0, followed by zeros up to whole rows."""
-        size = tile.stop - tile.start
+    def _difference(self, tile: int, integers: Tensor, step: int) -> Tensor:
+        """Return a `tile` of d in scratch buffer 0, where zeros follow it up to whole rows."""
+        size = integers.numel()
         dtype = self._parameters.dtype
-        held = self._held.change_of_parameters(tile, dtype) if self._held else None
-        memory = self._space.scratch(0, padded(size), dtype)
-        values = memory[:size]
-        own = self._parameters.read(self._start + tile.start, values)
-        torch.sub(own, self._integers[tile], alpha=UNIT, out=values)
+        held = self._held.change_of_parameters(tile, size, dtype) if self._held else None
+        if size % ROW:
+            self._space.scratch(0, padded(size), dtype)[size:].zero_()
+        values = self._space.scratch(0, size, dtype)
+        own = self._parameters.read(self._start + tile * self._tiles.step, values)
+        if own is not values and self._space.is_host:  # where mixed types are slow
+            integers = values.copy_(integers)
+        torch.sub(own, integers, alpha=UNIT, out=values)
         if held is not None:
             values.add_(held, alpha=UNIT)
         if (request := self._jobs[0].set_aside) is not None:
@@ -117,36 +119,37 @@ class Encoding:
             feedback = self._reference.feedback[piece]
             self._parameters.add(self._start, feedback.set_aside(values, step, request))
             values.copy_(feedback.unsent)
-        if size < len(memory):
-            memory[size:].zero_()
-        return memory
+        return values
 
-    def _look_at(self, tile: slice, values: Tensor) -> None:
-        """Take the samples of d in a `tile`, and look for zeros that one bit would move."""
+    def _look_at(self, first: int, values: Tensor) -> None:
+        """Sample these `values` of d, and look for zeros that one bit would move."""
         parts = []
         for zeros, job, span in zip(self._zeros, self._jobs, self._spans, strict=True):
-            start = max(span.start, tile.start)
-            stop = min(span.stop, tile.stop)
-            own = values[start - tile.start : stop - tile.start]
+            start = max(span.start, first)
+            stop = min(span.stop, first + values.numel())
             stride = sample_stride(span.stop - span.start, job.sampled)
-            parts.append(own[(span.start - start) % stride :: stride])
+            parts.append(
+                values[start - first + (span.start - start) % stride : stop - first : stride]
+            )
             if job.finds_zeros and job.code in DENSE_CODES:
-                zeros.append((own == 0).logical_and_(self._integers[start:stop] == 0).any())
+                is_zero = values[start - first : stop - first] == 0
+                zeros.append(is_zero.logical_and_(self._integers[start:stop] == 0).any())
         self._samples.append(torch.cat(parts))
 
     # the codes
 
-    def _encode_dense(self, groups: Tensor, scales: Tensor, codes: Tensor, gains: Tensor) -> None:
-        """Fill the outputs from d, which this overwrites. Signs get the sums of |d| as scales."""
+    def _encode_signs(self, size: int, scales: Tensor, codes: Tensor) -> None:
+        """Fill the outputs from d, which this overwrites. The scales are the sums of |d|."""
         space = self._space
-        if self._code is Code.SIGNS:
-            vector_norm(groups, 1, dim=1, keepdim=True, out=scales)
-            masks = groups.view(torch.int32).clamp_(-1, 0).view(-1, 32, GROUP)
-            torch.sum(masks.bitwise_and_(space.bit_values), 1, dtype=torch.int32, out=codes)
-            return
-        excess = torch.abs(
-            groups, out=space.scratch(1, groups.numel(), groups.dtype).view_as(groups)
-        )
+        vector_norm(space.scratch(0, size, torch.float32, GROUP), 1, 1, keepdim=True, out=scales)
+        masks = space.scratch(0, size, torch.int32, 32, GROUP).bitwise_right_shift_(space.sign_bit)
+        torch.sum(masks.bitwise_and_(space.bit_values), 1, dtype=torch.int32, out=codes)
+
+    def _encode_two_bits(self, size: int, scales: Tensor, codes: Tensor, gains: Tensor) -> None:
+        """Fill the outputs from d, which this overwrites."""
+        space = self._space
+        groups = space.scratch(0, size, torch.float32, GROUP)
+        excess = torch.abs(groups, out=space.scratch(1, size, torch.float32, GROUP))
         if self._code is Code.THIRDS:
             torch.amax(excess, 1, keepdim=True, out=scales).mul_(2 / 3)
         else:
@@ -155,7 +158,7 @@ class Encoding:
         excess.sub_(scales, alpha=0.5).clamp_(min=0)
         torch.sum(excess.sum(1, keepdim=True).mul_(2 * scales).view(-1, 32), 1, out=gains)
         # Each code is 2 for zero, minus 2 for a positive value, or minus 1 for a negative one.
-        lowered = groups.view(torch.int32).clamp_(-1, 0).add_(2)
+        lowered = groups.view(torch.int32).bitwise_right_shift_(space.sign_bit).add_(2)
         lowered *= excess.view(torch.int32).clamp_(0, 1)
         lowered = lowered.view(-1, 16, GROUP).mul_(space.bit_values[::2])
         torch.sum(lowered, 1, dtype=torch.int32, out=codes).neg_().add_(ALL_ZERO)

@@ -19,9 +19,6 @@ class Parameters:
     changes add up.
     """
 
-    may_be_tiled = True
-    """Whether a short span costs no more than its values."""
-
     def __init__(self, tensors: Sequence[Tensor], dtype: torch.dtype) -> None:
         self.tensors = tensors
         self.dtype = dtype
@@ -41,6 +38,11 @@ class Parameters:
         """The device of the largest tensor."""
         return max(self.tensors, key=Tensor.numel).device
 
+    @property
+    def may_be_tiled(self) -> bool:
+        """Whether a short span costs no more than its values."""
+        return all(each.is_cpu and each.is_contiguous() for each in self.tensors)
+
     def move_rounded_off(self, device: torch.device) -> None:
         """Keep what the tensors round off on `device` from now on."""
         if self.are_rounded:
@@ -48,20 +50,20 @@ class Parameters:
 
     def read(self, start: int, out: Tensor) -> Tensor:
         """Return the values from `start` on: in `out`, or else as a view that must not change."""
-        with self._opened(start, out, writes=False) as flats:
-            if len(flats) == 1 and not self.are_rounded:
-                return flats[0]
-            if self.are_rounded:
-                torch._foreach_copy_(_split_like(out, flats), flats)
-            else:
-                torch.cat(flats, out=out)
+        flats = [each.to(out.device) for each in self._opened(start, out)[2]]
+        if self.are_rounded:
+            torch._foreach_copy_(_split_like(out, flats), flats)
+        elif len(flats) == 1:
+            return flats[0]
+        else:
+            torch.cat(flats, out=out)
         if self._rounded_off is not None:
             out += self._remainder(start, len(out), out.device)
         return out
 
     def add(self, start: int, values: Tensor, factor: float = 1.0) -> None:
         """Add `factor` times `values` from `start` on. This may overwrite the `values`."""
-        with self._opened(start, values, writes=True) as flats:
+        with self._changing(start, values) as flats:
             parts = _split_like(values, flats)
             if not self.are_rounded:
                 torch._foreach_add_(flats, parts, alpha=factor)
@@ -73,7 +75,7 @@ class Parameters:
 
     def write(self, start: int, values: Tensor) -> None:
         """Replace the values from `start` on. This may overwrite the `values`."""
-        with self._opened(start, values, writes=True) as flats:
+        with self._changing(start, values) as flats:
             self._store(start, values, flats)
 
     def sample(self, stride: int) -> Tensor:
@@ -111,20 +113,24 @@ class Parameters:
         if not data.is_contiguous():
             data.copy_(flat.view(data.shape))
 
-    @contextmanager
-    def _opened(self, start: int, like: Tensor, writes: bool) -> Iterator[list[Tensor]]:
-        """Yield the tensors' values in a span, on the device of `like` and with its length."""
-        stop = start + len(like)
+    def _opened(self, start: int, like: Tensor) -> tuple[range, list[Tensor], list[Tensor]]:
+        """Return the tensors in a span as long as `like`: their numbers, values and parts."""
+        stop = start + like.numel()
         numbers = range(bisect_right(self._starts, start) - 1, bisect_left(self._starts, stop))
         wholes = [*map(self._flat, numbers)]
-        parts = list(wholes)
-        parts[-1] = parts[-1][: stop - self._starts[numbers[-1]]]
-        parts[0] = parts[0][start - self._starts[numbers[0]] :]
+        starts = self._starts[numbers.start : numbers.stop]
+        parts = [
+            each[max(0, start - first) : stop - first]
+            for each, first in zip(wholes, starts, strict=True)
+        ]
+        return numbers, wholes, parts
+
+    @contextmanager
+    def _changing(self, start: int, like: Tensor) -> Iterator[list[Tensor]]:
+        """Yield the tensors' values in a span, on the device of `like` and with its length."""
+        numbers, wholes, parts = self._opened(start, like)
         moved = [each.to(like.device) for each in parts]
-        if not writes:
-            yield moved
-            return
-        with self.observe(slice(start, stop)):
+        with self.observe(slice(start, start + like.numel())):
             yield moved
         for number, whole, part, changed in zip(numbers, wholes, parts, moved, strict=True):
             if changed is not part:
@@ -133,4 +139,6 @@ class Parameters:
 
 
 def _split_like(values: Tensor, parts: Sequence[Tensor]) -> list[Tensor]:
-    return list(values.split_with_sizes([len(each) for each in parts]))
+    if len(parts) == 1:
+        return [values]
+    return list(values.split_with_sizes([each.numel() for each in parts]))

@@ -184,7 +184,9 @@ class ModelStore:
                     terms[piece] = self._pass_through_feedback(reference, piece, own)
             kinds = {piece: kind_of(own) for piece, own in terms.items()}
             for pieces in _batches(reference, kinds):
-                Update(reference, pieces, [terms[each] for each in pieces]).apply(self.parameters)
+                own_terms = [terms[each] for each in pieces]
+                may_tile = self.parameters.may_be_tiled
+                Update(reference, pieces, own_terms, may_tile).apply(self.parameters)
 
     def _pass_through_feedback(
         self, reference: Reference, piece: int, terms: list[Term]
@@ -204,8 +206,8 @@ class ModelStore:
         for buffer, factors in (feedback.unsent, sent), (feedback.offset, ahead):
             moved = [Term(t.vector, 0.0, f) for t, f in zip(terms, factors, strict=True) if f]
             if moved:
-                update = Update(reference, range(piece, piece + 1), [moved])
-                values = update.change_of_parameters(slice(0, update.size), buffer.dtype)
+                update = Update(reference, range(piece, piece + 1), [moved], may_tile=False)
+                values = update.change_of_parameters(0, update.size, buffer.dtype)
                 buffer.sub_(values, alpha=UNIT)
         changes = zip(terms, sent, ahead, strict=True)
         return [term._replace(factor=term.factor + one + other) for term, one, other in changes]

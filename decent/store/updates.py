@@ -15,7 +15,7 @@ from torch import Tensor
 
 from decent.store.parameters import Parameters
 from decent.store.reference import INT32, Reference
-from decent.store.workspace import ROW, padded
+from decent.store.workspace import ROW, Tiles, padded
 from decent.worker.codes.vectors import UNIT, DenseVector, Factors, FactorVector, SparseVector
 from decent.worker.jobs import Term
 from decent.worker.slots import Array
@@ -23,7 +23,7 @@ from decent.worker.wire.messages import GROUP
 
 EXACT_IN_BFLOAT16 = 256
 """bfloat16 has all integers up to this one."""
-FOR_REFERENCE, FURTHER = 0, 1
+SUMS = FOR_REFERENCE, FURTHER = 0, 1
 """The two sums of an update: what the reference gets, and what the parameters get beyond that."""
 
 
@@ -57,6 +57,14 @@ class _Signs(NamedTuple):
     scales: list[Tensor | None]
 
 
+class _TiledSigns(NamedTuple):
+    """What one of the two sums has of a dense term: the codes and scales of each tile."""
+
+    term: _Signs
+    codes: Sequence[Tensor]
+    scales: Sequence[Tensor]
+
+
 class _Products(NamedTuple):
     """One term in factors of each piece. A block has its span, operands and two scales."""
 
@@ -64,10 +72,13 @@ class _Products(NamedTuple):
 
 
 class Update:
-    """The `terms` of neighbouring `pieces` of a reference, which are of one `kind_of`."""
+    """The `terms` of neighbouring `pieces` of a reference, which are of one `kind_of`.
+
+    Signs are added in `tiles`, if the caller `may_tile`.
+    """
 
     def __init__(
-        self, reference: Reference, pieces: range, terms: Sequence[Sequence[Term]]
+        self, reference: Reference, pieces: range, terms: Sequence[Sequence[Term]], may_tile: bool
     ) -> None:
         self._reference = reference
         self._pieces = pieces
@@ -92,69 +103,67 @@ class Update:
         ]
         self._changes_parameters = any(each.factor for own in terms for each in own)
         self._masks_of: _Signs | None = None  # what the second scratch buffer holds
-
-    @property
-    def may_be_tiled(self) -> bool:
-        return not (self._products or self._sparse)
+        self.tiles = self._space.tiles(self.size, may_tile and not (self._products or self._sparse))
+        self._sums = [_in_tiles(self._signs, which, self.tiles) for which in SUMS]
 
     def apply(self, parameters: Parameters) -> None:
         """Add the terms to the reference and to the `parameters`."""
         integers = self._reference.integers(self._pieces)
         self._add_sparse_integers(integers)
-        is_tiled = self.may_be_tiled and parameters.may_be_tiled
-        for tile in self._space.tiles(self.size) if is_tiled else [slice(0, self.size)]:
-            total = self._sum(tile, FOR_REFERENCE, None)
-            if total is not None:
-                integers[tile] += total[: tile.stop - tile.start]
+        for tile, own in enumerate(self.tiles.split(integers)):
+            size = own.numel()
+            has_sum = self._add_up(tile, size, FOR_REFERENCE, False)
+            if has_sum:
+                own.add_(self._space.scratch(0, size, self._dtype))
             if self._changes_parameters:
-                values = self._in_floats(tile, self._sum(tile, FURTHER, total), parameters.dtype)
-                parameters.add(self._span.start + tile.start, values, UNIT)
+                has_sum = self._add_up(tile, size, FURTHER, has_sum)
+                values = self._in_floats(size, has_sum, parameters.dtype)
+                parameters.add(self._span.start + tile * self.tiles.step, values, UNIT)
 
-    def change_of_parameters(self, tile: slice, dtype: torch.dtype) -> Tensor:
+    def change_of_parameters(self, tile: int, size: int, dtype: torch.dtype) -> Tensor:
         """Return what `apply` would add to a `tile` of them, in units, in scratch buffer 1."""
-        total = self._sum(tile, FURTHER, self._sum(tile, FOR_REFERENCE, None))
-        return self._in_floats(tile, total, dtype)
+        has_sum = self._add_up(tile, size, FOR_REFERENCE, False)
+        return self._in_floats(size, self._add_up(tile, size, FURTHER, has_sum), dtype)
 
     # the sums
 
-    def _sum(self, tile: slice, which: int, total: Tensor | None) -> Tensor | None:
-        """Add one of the two sums to `total`, which is in scratch buffer 0. None stands for 0."""
-        size = padded(tile.stop - tile.start)
-        groups = slice(tile.start // GROUP, (tile.start + size) // GROUP)
+    def _add_up(self, tile: int, size: int, which: int, has_sum: bool) -> bool:
+        """Put one of the two sums in scratch buffer 0, or add it if that `has_sum`.
+
+        Return whether it has one now.
+        """
         if which == FOR_REFERENCE:
             self._masks_of = None
-        in_turn = self._signs if which == FOR_REFERENCE else self._signs[::-1]
-        layers = [(each, s[groups]) for each in in_turn if (s := each.scales[which]) is not None]
+        ones, layers = self._sums[which]
         if layers:
             # A sign is 1 + 2·mask, where the mask is −1 for a set bit.
-            ones = layers[0][1]
-            if len(layers) > 1:
-                ones = torch.stack([scales for _, scales in layers]).sum(0, dtype=self._dtype)
-            if total is None:
-                total = self._space.scratch(0, size, self._dtype)
-                total.view(-1, GROUP).copy_(ones)
+            total = self._space.scratch(0, padded(size), self._dtype, GROUP)
+            if has_sum:
+                total.add_(ones[tile])
             else:
-                total.view(-1, GROUP).add_(ones)
-            for layer, scales in layers:
-                self._add_masks(total, layer, scales, tile.start)
+                total.copy_(ones[tile])
+            has_sum = True
+            for term, codes, scales in layers:
+                self._add_masks(padded(size), term, codes[tile], scales[tile])
         for products in self._products:
             if any(scales[which] for *_, scales in products.blocks):
-                total = self._add_products(total, products, which)
-        return total
+                self._add_products(products, which, has_sum)
+                has_sum = True
+        return has_sum
 
-    def _add_masks(self, total: Tensor, layer: _Signs, scales: Tensor, start: int) -> None:
-        shape = -1, 32 // layer.bits, GROUP
-        first = start * layer.bits // ROW
-        codes = layer.codes[first : first + len(total) * layer.bits // ROW]
-        masks = self._space.scratch(1, len(total), torch.int32).view(shape)
-        for bit in range(layer.bits):
-            if self._masks_of is not layer:
-                shifts = self._space.to_sign_bit[bit :: layer.bits]
-                torch.bitwise_left_shift(codes, shifts, out=masks).clamp_(-1, 0)
-            total.view(shape).addcmul_(masks, scales.view(*shape[:2], 1), value=2 - bit)
-            self._masks_of = layer if layer.bits == 1 else None
+    def _add_masks(self, size: int, term: _Signs, codes: Tensor, scales: Tensor) -> None:
+        space = self._space
+        total = space.scratch(0, size, self._dtype, 32 // term.bits, GROUP)
+        masks = space.scratch(1, size, torch.int32, 32 // term.bits, GROUP)
+        for bit in range(term.bits):
+            if self._masks_of is not term:
+                shifts = space.to_sign_bit if term.bits == 1 else space.to_sign_bit[bit::2]
+                torch.bitwise_left_shift(codes, shifts, out=masks)
+                masks.bitwise_right_shift_(space.sign_bit)
+            total.addcmul_(masks, scales, value=2 - bit)
+            self._masks_of = term if term.bits == 1 else None
 
-    def _add_products(self, total: Tensor | None, products: _Products, which: int) -> Tensor:
+    def _add_products(self, products: _Products, which: int, has_sum: bool) -> None:
         self._masks_of = None
         floats = self._space.scratch(1, self.size, torch.float32)
         views = [floats[span] for span, *_ in products.blocks]
@@ -169,23 +178,22 @@ class Update:
             torch._foreach_copy_(targets, sources)
         torch._foreach_mul_(views, [scales[which] for *_, scales in products.blocks])
         floats.round_()
-        if total is None:
-            total = self._space.scratch(0, padded(self.size), self._dtype)
-            total[: self.size] = floats
+        total = self._space.scratch(0, padded(self.size), self._dtype)[: self.size]
+        if not has_sum:
+            total.copy_(floats)
         elif self._dtype == torch.int32:
-            total[: self.size] += floats.view(torch.int32).copy_(floats)
+            total += floats.view(torch.int32).copy_(floats)
         else:
-            total[: self.size] += floats.long()
-        return total
+            total += floats.long()
 
-    def _in_floats(self, tile: slice, total: Tensor | None, dtype: torch.dtype) -> Tensor:
-        """Return `total` and the sparse terms' share of the parameters, in scratch buffer 1."""
+    def _in_floats(self, size: int, has_sum: bool, dtype: torch.dtype) -> Tensor:
+        """Return the sum and the sparse terms' share of the parameters, in scratch buffer 1."""
         self._masks_of = None
-        values = self._space.scratch(1, tile.stop - tile.start, dtype)
-        if total is None:
-            values.zero_()
+        values = self._space.scratch(1, size, dtype)
+        if has_sum:
+            values.copy_(self._space.scratch(0, size, self._dtype))
         else:
-            values.copy_(total[: len(values)])
+            values.zero_()
         self._add_sparse(values, [each.factor / UNIT for _, each in self._sparse])
         return values
 
@@ -259,6 +267,28 @@ class Update:
                 for span, rows, scales in blocks
             ]
         )
+
+
+def _in_tiles(
+    terms: Sequence[_Signs], which: int, tiles: Tiles
+) -> tuple[Sequence[Tensor], list[_TiledSigns]]:
+    """Return the total of the scales in one of the two sums, and its terms, by tile.
+
+    The second sum begins with the term whose masks the first has left.
+    """
+    in_turn = terms if which == FOR_REFERENCE else terms[::-1]
+    found = [(each, scales) for each in in_turn if (scales := each.scales[which]) is not None]
+    if not found:
+        return (), []
+    layers = []
+    for each, scales in found:
+        row = ROW // each.bits
+        by_row = scales.view(-1, row // GROUP, 1)
+        layers.append(_TiledSigns(each, tiles.split(each.codes, row), tiles.split(by_row, row)))
+    ones = found[0][1]
+    if len(found) > 1:
+        ones = torch.stack([scales for _, scales in found]).sum(0, dtype=ones.dtype)
+    return tiles.split(ones, GROUP), layers
 
 
 def _is_dense(layer: Sequence[Term]) -> bool:

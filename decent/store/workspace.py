@@ -19,8 +19,9 @@ ROW = 32 * GROUP
 BUCKET = 20 << 20
 """The most values that a GPU handles at once. Fewer would need more launches, more would need more
 scratch memory."""
-TILE = 16 * ROW
+TILE = 32 * ROW
 """The values that each thread of a CPU handles at once, so that they stay in its cache."""
+KEPT_VIEWS = 4096
 RAMP_STEP = 2.0**-30
 ALIGNMENT = 16
 """Uploaded arrays begin at a multiple of so many bytes."""
@@ -31,6 +32,22 @@ class Download(NamedTuple):
 
     has_arrived: HasArrived
     arrays: Callable[[], list[Array]]
+
+
+class Tiles(NamedTuple):
+    """Divides `size` values into spans of `step`, which is a number of whole rows."""
+
+    size: int
+    step: int
+
+    @property
+    def spans(self) -> list[slice]:
+        starts = range(0, self.size, self.step)
+        return [slice(start, min(self.size, start + self.step)) for start in starts]
+
+    def split(self, tensor: Tensor, values: int = 1) -> Sequence[Tensor]:
+        """Return each tile's part of a `tensor` that has one entry for so many `values`."""
+        return [tensor] if self.size <= self.step else tensor.split(self.step // values)
 
 
 def padded(size: int) -> int:
@@ -46,10 +63,13 @@ class Workspace:
         self.is_host = device == HOST
         self._copies = None if self.is_host else StreamCopies(device)
         self._scratch = [torch.empty(0, dtype=torch.uint8, device=device) for _ in range(2)]
+        self._views: dict[tuple[object, ...], Tensor] = {}  # of these, as each costs a microsecond
         self._ramp = torch.empty(0, dtype=torch.float32, device=device)
         bits = torch.arange(32, dtype=torch.int32, device=device).view(32, 1)
         self.to_sign_bit = 31 - bits
         """[32, 1]: the shift that makes each bit of a word its sign."""
+        self.sign_bit = self.to_sign_bit[0, 0]
+        """Shifting a word right by this gives −1 for a set sign bit, and 0 otherwise."""
         self.bit_values = torch.ones_like(bits) << bits
 
     @property
@@ -57,18 +77,25 @@ class Workspace:
         """The most values of neighbouring pieces that are handled together."""
         return 0 if self.is_host else BUCKET
 
-    def tiles(self, size: int) -> list[slice]:
-        """Divide so many values into spans that begin with a row."""
-        step = TILE * torch.get_num_threads() if self.is_host else size
-        return [slice(start, min(size, start + step)) for start in range(0, size, step)]
+    def tiles(self, size: int, may_divide: bool) -> Tiles:
+        is_divided = self.is_host and may_divide
+        return Tiles(size, TILE * torch.get_num_threads() if is_divided else padded(size))
 
-    def scratch(self, number: int, size: int, dtype: torch.dtype) -> Tensor:
-        """Return the start of scratch buffer 0 or 1. Any later call may overwrite its values."""
-        nbytes = size * dtype.itemsize
-        if len(self._scratch[number]) < nbytes:
-            self._scratch[number] = self.empty(0, torch.uint8)  # so that both never exist at once
-            self._scratch[number] = self.empty(nbytes + -nbytes % 8, torch.uint8)
-        return self._scratch[number][:nbytes].view(dtype)
+    def scratch(self, number: int, size: int, dtype: torch.dtype, *rows: int) -> Tensor:
+        """Return the start of scratch buffer 0 or 1. Any later call may overwrite its values.
+
+        With `rows`, the result has these as its last dimensions.
+        """
+        key = number, size, dtype, rows
+        if key not in self._views:
+            nbytes = size * dtype.itemsize
+            if len(self._scratch[number]) < nbytes or len(self._views) > KEPT_VIEWS:
+                self._views.clear()
+            if len(self._scratch[number]) < nbytes:
+                self._scratch[number] = self.empty(0, torch.uint8)  # so that both never exist
+                self._scratch[number] = self.empty(nbytes + -nbytes % 8, torch.uint8)
+            self._views[key] = self._scratch[number][:nbytes].view(dtype).view(-1, *rows)
+        return self._views[key]
 
     def empty(self, shape: int | Sequence[int], dtype: torch.dtype) -> Tensor:
         return torch.empty(shape, dtype=dtype, device=self.device)

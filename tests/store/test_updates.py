@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from worker.common import examples
 
 from decent.store.updates import Update
-from decent.store.workspace import ROW, Workspace
+from decent.store.workspace import ROW, Tiles, Workspace, padded
 from decent.worker import jobs
 from decent.worker.codes.tensors import Block
 from decent.worker.codes.vectors import UNIT, SparseVector
@@ -52,7 +52,7 @@ def as_on_a_gpu() -> Iterator[None]:
     """Let the store handle neighbouring pieces together, and in one tile."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Workspace, "bucket", 3 * ROW + 300)
-        patch.setattr(Workspace, "tiles", lambda self, size: [slice(0, size)])
+        patch.setattr(Workspace, "tiles", lambda self, size, _: Tiles(size, padded(size)))
         yield
 
 

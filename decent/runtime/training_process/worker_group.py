@@ -308,7 +308,9 @@ class ReplicatedParameters(Parameters):
 class ShardedParameters(ReplicatedParameters):
     """The parameters of all ranks together. Each use gathers whole tensors."""
 
-    may_be_tiled = False
+    @property
+    def may_be_tiled(self) -> bool:
+        return False
 
     def _flat(self, number: int) -> Tensor:
         return self._group.read(number)

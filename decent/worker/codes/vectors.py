@@ -34,9 +34,9 @@ class DenseVector(NamedTuple):
         return self.bits * int(self.scales.max())  # a faulty peer may set both bits
 
     def at(self, positions: Array) -> Array:
-        groups, columns = np.divmod(positions, GROUP)
-        rows, shifts = np.divmod(groups * self.bits, 32)
-        codes = self.codes[rows * GROUP + columns] >> shifts
+        groups = positions // GROUP
+        bits = groups * self.bits
+        codes = self.codes[(bits // 32 - groups) * GROUP + positions] >> (bits & 31)
         signs = 1.0 - 2 * (codes & 1) - (codes >> 1 & self.bits - 1)
         values: Array = signs * self.scales[groups]
         return values

@@ -64,7 +64,7 @@ class KnownLink(LocalPeers):
 
 
 class Group:
-    """Workers in this process and in virtual time, whose jobs run after a step, as in a real run."""
+    """Workers in this process and in virtual time. Their jobs run after a step."""
 
     def __init__(self, case: Case, params: int, workers: int, device: torch.device) -> None:
         shapes = _transformer_shapes(params)
