@@ -439,8 +439,8 @@ class WorkerSummary(TypedDict):
     """`taken` since the run started or resumed, and how long training stopped for one: `median_ms`,
     `max_ms`; `null` without checkpoints"""
     wait_ms: Figures | None
-    """how long `gossip.step()` waited for the communicator: `median`, `max` and `total`, in
-    milliseconds"""
+    """how long the host spent on the exchange's arithmetic after a step: `median`, `max` and
+    `total`, in milliseconds"""
     notes: list[str]
     """remarks on the parameters, such as optimizers that were not given to `Gossip`"""
 

@@ -12,7 +12,7 @@ import multiprocessing
 import os
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from multiprocessing.connection import Connection
@@ -98,9 +98,9 @@ def run(here: World) -> int:
     return 0
 
 
-def _wait_for_start(here: World, threads: WorkerThreads) -> None:
+def _wait_for_start(here: World, threads: WorkerThreads, meanwhile: Callable[[], object]) -> None:
     """Wait for the other workers, and leave threads to those that have joined on this machine."""
-    here.wait_for_start()
+    here.wait_for_start(meanwhile)
     threads.update()
 
 

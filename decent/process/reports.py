@@ -1,6 +1,7 @@
 """How the process of a worker talks to its supervisor."""
 
 import os
+from collections.abc import Callable
 from dataclasses import replace
 from multiprocessing.connection import Connection
 
@@ -14,6 +15,7 @@ IMPORTANT = {"result", "error"}
 """keys of a status that has to arrive, even if the supervisor does not read now"""
 AWAITED = "ready"
 """a state that has to arrive too: the supervisor lets a worker begin only after it"""
+START_POLL_S = 0.005
 
 
 def with_supervisor_pipe(here: World, pipe: Connection) -> World:
@@ -28,8 +30,10 @@ def with_supervisor_pipe(here: World, pipe: Connection) -> World:
         except OSError:
             raise RuntimeFault(SUPERVISOR_ENDED) from None
 
-    def wait_for_start() -> None:
+    def wait_for_start(meanwhile: Callable[[], object]) -> None:
         try:
+            while not pipe.poll(START_POLL_S):
+                meanwhile()
             pipe.recv()
         except EOFError, OSError:
             raise RuntimeFault(SUPERVISOR_ENDED) from None

@@ -52,8 +52,8 @@ class World:
     config: Config = field(default_factory=Config)
     report: Callable[[WorkerStatus], None] = lambda status: None
     """sends a status to the launcher (see `Gossip`)"""
-    wait_for_start: Callable[[], None] = lambda: None
-    """waits until all workers can begin"""
+    wait_for_start: Callable[[Callable[[], object]], None] = lambda meanwhile: None
+    """waits until all workers can begin, and calls its argument meanwhile"""
     origin_s: float = field(default_factory=time.perf_counter)
     """the monotonic time that is 0 in traces"""
     span: CheckpointSpan | None = None

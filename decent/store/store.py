@@ -63,10 +63,6 @@ class ModelStore:
         self.look(step, False, lambda results: found.update(results.take()))
         return found
 
-    @property
-    def has_to_look(self) -> bool:
-        return bool(self._looking)
-
     # jobs that run in their order
 
     def change(self, numbered: Iterable[Numbered], deliver: Deliver) -> None:

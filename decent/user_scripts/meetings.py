@@ -163,6 +163,11 @@ class ModelSyncPoints:
             self._checksums = None
             self._common.flush(self._flush_timeout_s)
 
+    def go_on_flushing(self) -> None:
+        """Run the exchanges' jobs while the script waits, unless it has replaced its weights."""
+        if self._is_flushed and not self.has_common_model and self.is_model_unchanged():
+            self._common.pause(0.0)
+
     def sync_with_peers(self, saves: bool, is_likely: bool) -> None:
         """Wait for the peers' changes and load the common model, if the time budget allows it.
 

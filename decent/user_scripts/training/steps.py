@@ -291,6 +291,8 @@ class ScriptTraining:
 
     def may_wait_for(self, worker: int) -> bool:
         """Poll the peers, and return whether `worker` can still reach this point of the script."""
+        if self.averaging.meetings is not None:
+            self.averaging.meetings.go_on_flushing()
         self.gossip.poll_while_waiting()
         self.division.reports.exchange()
         return not (self.gossip.keeps_in_step and self.gossip.is_peer_past(worker, self.step))

@@ -40,6 +40,8 @@ class StoredModel:
         self.kept_weights = KeptWeights(optimizers)
         self.aside: Vector | None = None
         """This worker's own parameters, while the script has others."""
+        self.lent: Vector | None = None
+        """The values of `aside` that the script has got back, while the store goes on with it."""
         self._written = set[int]()  # the numbers of parameters
         self._writes: Snapshot | None = None
         self._unchanged: Snapshot | None = Snapshot(self.learnable.ordered, checksum)
@@ -144,5 +146,5 @@ class StoredModel:
                 out = torch.from_numpy(np.empty_like(aside[span]))
                 aside[span] += self.parameters.read(span.start, out).numpy() - loaded[span]
         self.load(aside)
-        self.aside = None
+        self.aside = self.lent = None
         self.store.parameters = self.parameters

@@ -85,7 +85,7 @@ def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[
         told = scaled_rates.describe(state.optimizers, state.lr_power, largest)
         say(f"worker {world.me}: {told}")
     reporter.send_status(state="ready")
-    world.wait_for_start()
+    world.wait_for_start(session.sync)  # others may need this model before they are ready
 
 
 def begin_training(state: WorkerState, reporter: Reporter, steps: int | None) -> None:

@@ -90,7 +90,9 @@ class CommonModelAccess:
 
         With `keeps_mean`, the result of `meet` can be taken again until the next step is counted.
         """
-        if self._model.aside is not None and not self.has_ended:
+        if self._model.lent is not None:
+            self._model.take_back(self._model.lent)
+        elif self._model.aside is not None and not self.has_ended:
             self._model.take_back(self._shared.base)
             self._communicator.ask(commands.ReclaimBase(keeps_mean), answers.BaseReturned)
 

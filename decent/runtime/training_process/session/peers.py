@@ -229,15 +229,17 @@ class PeerSession(Session):
         if self._means.merged:  # the model is the mean of all
             yield
             return
-        common = self.common_model.copy(self.reports.latest)
-        is_nested = self._stored.aside is not None
-        self._stored.set_aside()
-        self._stored.load(common)
+        model = self._stored
+        own = np.empty_like(self.shared.state[0])
+        model.read_into(own)
+        if model.aside is None:  # what peers change meanwhile comes with the next step
+            model.set_aside()
+            model.lent = own
+        model.load(self.common_model.copy(self.reports.latest))
         try:
             yield
         finally:
-            if not is_nested:
-                self._stored.take_back()
+            model.load(own)
 
     @property
     def limits(self) -> Limits:
