@@ -55,7 +55,7 @@ RANK = {name: rank for rank, layer in enumerate(LAYERS) for name in layer}
 
 TORCH = {
     *("model", "learning", "merge_files", "tasks", "runtime", "user_scripts", "process"),
-    *("simulation", "real_rounds", "experts", "integrations", "plan", "dev", "result"),
+    *("simulation", "real_rounds", "experts", "integrations", "plan", "dev", "result", "store"),
 }
 BELOW_TORCH = ["topology", "schedule", "dynamics", "merge", "worker", "transport", "config"]
 
@@ -174,7 +174,7 @@ def test_no_module_imports_itself_through_others() -> None:
         ("scipy", {"topology", "simulation", "merge_files"}),
         ("cvxpy", {"topology"}),
         ("matplotlib", {"observe", "experts", "result"}),
-        ("xxhash", {"files", "worker", "experts"}),
+        ("xxhash", {"files", "worker", "experts", "runtime"}),
         ("pickle", set()),
         ("cloudpickle", {"config", "runtime", "process"}),
     ],

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.dynamics import Diloco, PlainGossip
-from decent.errors import ConfigError, ModelError
+from decent.errors import ConfigError
 from decent.observe.audit.balance import audit
 from decent.schedule import Continuous, stream
 from decent.testing import (
@@ -648,8 +648,8 @@ def test_other_graphs_and_dynamics_are_refused(graph: str, dynamics: Any, messag
 
 
 def test_a_parameter_beyond_the_range_of_the_integers_is_refused() -> None:
-    with pytest.raises(ModelError, match=r"1e\+12, too large"):
-        make(initial=np.full((3, 4), 1e12))
+    c = make(initial=np.full((3, 4), 1e12)).run(5)
+    assert ["1e+12, too large" in why for why in c.down.values()] == [True] * 3
 
 
 @pytest.mark.long(unless=["nan"])

@@ -8,12 +8,12 @@ backlog are ever touched.
 The objects are pickled. That is safe, as both ends belong to one worker and make them themselves.
 """
 
-import pickle
 import struct
 from collections import deque
 from collections.abc import Iterator
 from typing import Any
 
+import cloudpickle
 from xxhash import xxh3_64_intdigest
 
 from decent.worker.slots import Array
@@ -22,7 +22,8 @@ HEADER = struct.Struct("<3Q")
 
 
 def pack(item: object) -> bytes:
-    return pickle.dumps(item, protocol=5)
+    data: bytes = cloudpickle.dumps(item)
+    return data
 
 
 class Ring:
@@ -62,7 +63,7 @@ class Ring:
             number, size, check = HEADER.unpack_from(self._memory, start)
             data = self._memory[first : first + size] if number == self._count + 1 else None
             if data is not None and xxh3_64_intdigest(data) == check:
-                item = pickle.loads(data)
+                item = cloudpickle.loads(data)
                 self._end = first + size
                 self._count += 1
                 self._taken[0] = self._count

@@ -62,7 +62,6 @@ class LinkRate:
     rate: float | None = None
     excess_s: float = 0.0  # by so much the update in the latest receipt was later than planned
     _sent_s: float = -math.inf  # of that update
-    _timed_rate: float = 0.0  # at which it was sent
     _jitter_s: float = 0.0
     _most_rise: float = math.inf
     _longest_s: float = 0.0  # that was planned for a recent update
@@ -99,8 +98,7 @@ class LinkRate:
             lag_s += DRAINING_UPDATES * self._longest_s
         rate = timing.rate * (timing.planned_s + margin_s + lag_s) / (receipt.delay_s + lag_s)
         rate = min(rate, timing.rate * (1 + self._most_rise))
-        if self.rate and timing.rate == self._timed_rate:  # as for the pieces of one step
-            are_in_time = min(rate, self.rate) >= timing.rate
-            rate = max(rate, self.rate) if are_in_time else min(rate, self.rate)
-        self._timed_rate = timing.rate
+        # One step's pieces have the same rate, and a small one shows less than those before it.
+        if self.rate and not (self._has_queued or excess_s):
+            rate = max(rate, self.rate)
         self.rate = rate
