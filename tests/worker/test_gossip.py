@@ -295,6 +295,7 @@ def test_a_slow_processor_slows_only_its_own_edges() -> None:
     assert rounds(c, 1, 2) > 25
 
 
+@pytest.mark.long(unless=["2-0.02"])
 @pytest.mark.parametrize(("n", "latency_s"), [(2, 0.001), (2, 0.02), (3, 0.02)])
 def test_an_edge_regains_its_rate_after_a_loss(n: int, latency_s: float) -> None:
     """Steps are far shorter than a timeout, so the peer's next half overtakes a repeated one."""
