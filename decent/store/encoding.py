@@ -18,7 +18,7 @@ from decent.store.updates import Update
 from decent.store.workspace import ROW, Download, padded
 from decent.worker.codes import dense
 from decent.worker.codes.vectors import UNIT, sample_stride
-from decent.worker.jobs import SAMPLED_INTEGERS, Code, Difference, Encode
+from decent.worker.jobs import Code, Difference, Encode
 from decent.worker.slots import Array
 from decent.worker.wire.messages import GROUP
 
@@ -127,7 +127,7 @@ class Encoding:
         for zeros, job, span in zip(self._zeros, self._jobs, self._spans, strict=True):
             start = max(span.start, first)
             stop = min(span.stop, first + values.numel())
-            stride = sample_stride(span.stop - span.start, job.sampled)
+            stride = sample_stride(span.stop - span.start, job.sampled[0])
             parts.append(
                 values[start - first + (span.start - start) % stride : stop - first : stride]
             )
@@ -208,7 +208,7 @@ class Encoding:
         tensors = [norms, *self._samples]
         for job, span, zeros, own in zip(self._jobs, self._spans, self._zeros, arrays, strict=True):
             integers = self._integers[span]
-            tensors.append(integers[:: sample_stride(len(integers), SAMPLED_INTEGERS)])
+            tensors.append(integers[:: sample_stride(len(integers), job.sampled[1])])
             if job.sums_reference:
                 tensors.append(integers.sum(0, keepdim=True))
             tensors += *zeros, *own
@@ -247,7 +247,9 @@ def _differences(
     for (number, job, span), zero_count, count in zip(jobs, zeros, outputs, strict=True):
         size = span.stop - span.start
         norm = float(np.sqrt(squares[span.start // ROW : padded(span.stop) // ROW].sum()))
-        sample, samples = np.split(samples, [len(range(0, size, sample_stride(size, job.sampled)))])
+        sample, samples = np.split(
+            samples, [len(range(0, size, sample_stride(size, job.sampled[0])))]
+        )
         integers = np.concatenate([next(rest) for _ in range(1 + job.sums_reference)])
         has_zeros = any([bool(next(rest)) for _ in range(zero_count)])  # noqa: C419
         own = [next(rest) for _ in range(count)]

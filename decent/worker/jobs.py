@@ -22,8 +22,9 @@ from decent.worker.instrument import Array
 
 SAMPLED_PARAMETERS = 4096
 """`Sample` returns about this many."""
-SAMPLED_INTEGERS = 512
-"""`Encode` returns about this many values of the reference."""
+SAMPLED_INTEGERS = 64
+"""The ends of an edge compare about this many values of z. Stored halves have their checksum."""
+SAMPLED_CHANGES = 512
 
 
 @dataclass
@@ -126,8 +127,8 @@ class Encode(PieceJob):
     """Return the `Difference` d = x − reference, plus the held terms and the error feedback."""
 
     code: Code
-    sampled: int = SAMPLED_INTEGERS
-    """About so many values of d are returned."""
+    sampled: tuple[int, int] = SAMPLED_CHANGES, SAMPLED_INTEGERS
+    """About so many values of d and of the reference are returned."""
     share: float = 0.0
     blocks: Sequence[Block] = ()
     bases: Sequence[Array | None] = ()

@@ -53,7 +53,7 @@ class Request(NamedTuple):
     """The most bytes in a sparse payload."""
     code: Code | None = None
     """Replaces the code that `bits` stand for."""
-    sampled: int = jobs.SAMPLED_INTEGERS
+    sampled: tuple[int, int] = jobs.Encode.sampled
     sums_reference: bool = False
     set_aside: jobs.SetAside | None = None
 
@@ -87,7 +87,7 @@ class Changes(NamedTuple):
     @property
     def positions(self) -> Array:
         """The positions of `found.sample`."""
-        return sample_positions(self.size, self.job.sampled)
+        return sample_positions(self.size, self.job.sampled[0])
 
     @property
     def largest(self) -> tuple[Array, Array]:

@@ -13,7 +13,7 @@ from decent.worker.codes.vectors import LARGEST, UNIT, Coded, DenseVector, Spars
 from decent.worker.continuous.budget import SendBudget
 from decent.worker.continuous.history import StoredUpdate
 from decent.worker.continuous.replica import Replica
-from decent.worker.continuous.screen import SAMPLE
+from decent.worker.continuous.screen import SAMPLES
 from decent.worker.continuous.stripes import Stripe
 from decent.worker.jobs import Code
 from decent.worker.step_wait import StepWait
@@ -95,7 +95,7 @@ class Outbox:
             share = budget.stripe_density(rate, round.seconds, values / len(round.collectors))
         else:
             share = self.broadcast_share(rate, round.seconds, size, sends_sums)
-        return Request(bits, share, budget.limit, sampled=SAMPLE)
+        return Request(bits, share, budget.limit, sampled=SAMPLES)
 
     def send(self, round: SendRound, changes: Changes, coded: Coded, weight: float) -> None:
         """Send a piece's changes to all peers."""

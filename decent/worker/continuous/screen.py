@@ -28,6 +28,8 @@ from decent.worker.wire.messages import Degree, Report, Stage, Status
 
 SAMPLE = 4096
 """the approximate number of values per piece that are sampled to measure a change"""
+SAMPLES = SAMPLE, SAMPLE // 8
+"""the same, and those of the common model, whose norm is only a rough scale"""
 HALF_LIFE = 50
 """local steps after which a change counts half as much for what is usual"""
 ROUNDING = 1e-6
