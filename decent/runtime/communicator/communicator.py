@@ -280,6 +280,7 @@ class Communicator:
     def _finish_jobs(self) -> None:
         """Wait until training has run all jobs. Other commands and packets are handled later."""
         while not self.worker.jobs.is_idle:
+            self.shared.awaits_jobs = 1
             self._post_jobs()
             self._wait_for_training(JOBS_POLL_S)
             for command in map(commands.decode, self._messages()):
@@ -290,6 +291,7 @@ class Communicator:
                 else:
                     self._commands.append(command)
             self._keep_alive()
+        self.shared.awaits_jobs = 0
 
     # the training process
 

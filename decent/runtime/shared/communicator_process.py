@@ -199,11 +199,9 @@ class CommunicatorProcess:
         start_s = time.perf_counter()
         reminder = Reminder(self._me)
         while True:
-            if kind in AFTER_JOBS:
-                answer, has_run = self._receive_while_running_jobs(kind)
-                start_s = time.perf_counter() if has_run and kind is answers.Checkpoint else start_s
-            else:
-                answer = self.receive_message(kind, min(POLL_S, patience_s))
+            answer, has_run = self._receive_while_running_jobs(kind)
+            if has_run and kind is answers.Checkpoint:
+                start_s = time.perf_counter()
             if answer is not None:
                 return answer
             if time.perf_counter() > start_s + patience_s:
@@ -224,7 +222,7 @@ class CommunicatorProcess:
         has_run = False
         wait_s = 0.0
         while (answer := self.receive_message(kind, wait_s)) is None:
-            if self.run_jobs():
+            if (kind in AFTER_JOBS or self._state.awaits_jobs) and self.run_jobs():
                 has_run = True
                 wait_s = 0.0
             else:
