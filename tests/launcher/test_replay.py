@@ -4,7 +4,6 @@ import json
 import math
 import shutil
 from collections.abc import Callable
-from itertools import pairwise, takewhile
 from pathlib import Path
 from typing import Any
 
@@ -90,19 +89,17 @@ def write_tape(run: Path, worker: int, lines: list[list[Any]]) -> None:
 
 
 def one_step_later(lines: list[list[Any]]) -> int:
-    """A chunk was sent after one more local step than it was.
-
-    It may have been read in any turn since the previous packet, so all of these are changed.
-    """
-    k = next(
-        k
-        for k, (line, after) in enumerate(pairwise(lines))
-        if line[0] == "turn" and line[1] > 0 and after[0] == "out" and after[3] == "request"
-    )
-    for line in takewhile(lambda line: line[0] != "out", lines[k::-1]):
-        if line[0] == "turn":
-            line[1] += 1
-    return k
+    """A chunk was sent after one more local step than it was."""
+    counted = sent = 0
+    for k, line in enumerate(lines):
+        if line[0] == "steps":
+            counted = k
+        elif line[0] == "out" and line[3] == "request" and lines[counted][1] > 0 and counted > sent:
+            lines[counted][1] += 1
+            return k
+        elif line[0] == "out":
+            sent = k
+    raise AssertionError("no exchange follows a count of the steps")
 
 
 def left_out(lines: list[list[Any]]) -> int:

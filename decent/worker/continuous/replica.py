@@ -25,7 +25,7 @@ from decent.worker.continuous.history import (
     history_capacity_bytes,
 )
 from decent.worker.continuous.own import HeldUpdate, OwnChanges
-from decent.worker.continuous.screen import SAMPLE, OutlierScreen
+from decent.worker.continuous.screen import SAMPLES, OutlierScreen
 from decent.worker.continuous.step_size import StepSize
 from decent.worker.continuous.stripes import LEAST_COLLECTORS, Stripe, Stripes, StripeSum
 from decent.worker.continuous.uplink import DelayMeter, LinkRate
@@ -258,7 +258,7 @@ class Replica:
 
     def measure_all(self, then: Callable[[Changes], None]) -> None:
         """Have the store measure the unsent changes of each piece."""
-        request = Request(0, 0.0, 0, Code.NONE, SAMPLE)
+        request = Request(0, 0.0, 0, Code.NONE, SAMPLES)
         for piece in range(len(self.common.spans)):
             self.coder.measure(piece, request, then)
 

@@ -26,10 +26,8 @@ from decent.worker.means.screening import FAR, LAG, find_excluded_from_mean, has
 from decent.worker.slots import Array
 from decent.worker.wire.messages import Degree, Report, Stage, Status
 
-SAMPLE = 4096
-"""the approximate number of values per piece that are sampled to measure a change"""
-SAMPLES = SAMPLE, SAMPLE // 8
-"""the same, and those of the common model, whose norm is only a rough scale"""
+SAMPLES = 4096, 512
+"""about so many values of a piece are sampled: of its changes, and of the common model"""
 HALF_LIFE = 50
 """local steps after which a change counts half as much for what is usual"""
 ROUNDING = 1e-6
