@@ -242,7 +242,7 @@ def always_one_step_later(run: Path) -> None:
     for worker in range(3):
         lines = tape(run, worker)
         for line in lines:
-            if line[0] == "turn" and 0 < line[1] < STEPS:
+            if line[0] == "steps" and 0 < line[1] < STEPS:
                 line[1] += 1
         write_tape(run, worker, lines)
 
