@@ -64,7 +64,7 @@ class SharedState:
     """a count that increases while the communicator is alive; written by the communicator"""
     results_before_step = SharedInteger(4)
     """how many messages with results precede the latest step; written by training"""
-    awaits_jobs = SharedInteger(5)
+    awaits_jobs = SharedInteger(8)  # 5 and 6 belong to the queues
     """1 while the communicator answers nothing before its jobs have run; written by it"""
     finishing = SharedInteger(7)
     """1 if a user has asked to end the run now, at any worker; written by the communicator"""

@@ -51,8 +51,8 @@ class Block(nn.Module):
         q, k, v = heads.permute(2, 0, 3, 1, 4)  # each has the shape (row, head, position, value)
         attended = functional.scaled_dot_product_attention(q, k, v, is_causal=True)
         x = x + self.out(attended.transpose(1, 2).flatten(2))
-        change: Tensor = self.down(functional.gelu(self.up(self.mlp_norm(x))))
-        return x + change
+        x = x + self.down(functional.gelu(self.up(self.mlp_norm(x))))
+        return x
 
 
 class GPT(nn.Module):
