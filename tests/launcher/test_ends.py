@@ -42,10 +42,7 @@ import psutil
 for step in range(10):
     if (me, step) == (1, 5):
         communicator = psutil.Process(gossip._session.communicator.pid)
-        with gossip._session._lock.holding_lock_only():
-            communicator.suspend()
-            while communicator.status() != psutil.STATUS_STOPPED:
-                time.sleep(0.01)
+        communicator.suspend()
     gossip.step()
 gossip.merge()
 """
@@ -127,11 +124,7 @@ def test_a_worker_that_saves_its_model_is_not_ended(
 
 @pytest.mark.real
 def test_a_suspended_communicator_is_killed(job: Job) -> None:
-    """Otherwise its training process would wait for ever, and report to the supervisor.
-
-    Not tested: a communicator that is suspended while it holds the lock on the parameters. Training
-    then waits in the kernel, and cannot notice it.
-    """
+    """Otherwise its training process would wait for ever, and report to the supervisor."""
     outcome = job.run(config(2, runtime__dead_s=2.0, runtime__silent_s=1.0), STOPS_COMMUNICATOR)
     faults = {fault["worker"]: fault["what"] for fault in outcome["faults"]}
     assert "made no progress for 4 s" in faults[1]

@@ -88,18 +88,15 @@ def write_tape(run: Path, worker: int, lines: list[list[Any]]) -> None:
     digests.write_digest(file)
 
 
-def one_step_later(lines: list[list[Any]]) -> int:
-    """A chunk was sent after one more local step than it was."""
-    counted = sent = 0
-    for k, line in enumerate(lines):
-        if line[0] == "steps":
-            counted = k
-        elif line[0] == "out" and line[3] == "request" and lines[counted][1] > 0 and counted > sent:
-            lines[counted][1] += 1
-            return k
-        elif line[0] == "out":
-            sent = k
-    raise AssertionError("no exchange follows a count of the steps")
+def step_not_counted(lines: list[list[Any]]) -> int:
+    """A chunk was sent before the local step that has made it due."""
+    counts = [k for k, line in enumerate(lines) if line[0] == "steps"]
+    for before, own, after in zip(counts, counts[1:], counts[2:], strict=False):
+        sent = [k for k in range(own, after) if lines[k][0] == "out"]
+        if 0 < lines[before][1] < lines[own][1] and sent and lines[sent[0]][3] == "request":
+            lines[own][1:] = lines[before][1:]
+            return own
+    raise AssertionError("no exchange follows a step")
 
 
 def left_out(lines: list[list[Any]]) -> int:
@@ -121,7 +118,7 @@ def connected_again(lines: list[list[Any]]) -> int:
     return k
 
 
-@pytest.mark.parametrize("change", [one_step_later, left_out])
+@pytest.mark.parametrize("change", [step_not_counted, left_out])
 def test_one_changed_line_is_found(
     recorded: Path, tmp_path: Path, change: Callable[[list[list[Any]]], int]
 ) -> None:
@@ -135,7 +132,8 @@ def test_one_changed_line_is_found(
     digests.write_digest(file)
     said = different(decent("dev", "replay", copy))
     assert "the first difference is at worker 2, step " in said
-    assert int(said.rpartition(", line ")[2].rstrip(")")) in range(at, at + 4)
+    next_sent = next(k for k in range(at, len(lines)) if lines[k][0] == "out")
+    assert int(said.rpartition(", line ")[2].rstrip(")")) in range(at, next_sent + 2)
 
 
 def test_what_the_connections_have_found_is_replayed(recorded: Path, tmp_path: Path) -> None:
