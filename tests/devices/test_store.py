@@ -1,6 +1,6 @@
 """A store on the strict device: what a step costs there, and that it computes as a CPU does.
 
-`pytest -s --long tests/devices/test_store.py -k steady` prints the costs.
+`pytest -s tests/devices/test_store.py -k steady` prints the costs.
 """
 
 import gc
