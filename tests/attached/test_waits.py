@@ -14,8 +14,10 @@ pytestmark = pytest.mark.real
 IMPATIENT = """
 from decent.runtime.shared import waiting
 waiting.REMIND_S = waiting.STALLED_S = 1.0
-def stall_until_logged(worker, text):
-    while text not in open(f"{os.environ['NOTES']}/../../run/workers/{worker}/log.txt").read():
+def stall_until_logged(worker, text, within_s=1e6):
+    until_s = time.perf_counter() + within_s
+    log = f"{os.environ['NOTES']}/../../run/workers/{worker}/log.txt"
+    while text not in open(log).read() and time.perf_counter() < until_s:
         time.sleep(0.05)
 """
 TWO_STAGES = """
@@ -95,11 +97,12 @@ def with_slow_first_step(action: str, meanwhile: str = "pass", script: str = PLA
 @pytest.mark.long(unless=["gossip"])
 @pytest.mark.parametrize("averaging", ["gossip", "all"])
 def test_a_worker_with_a_slow_first_step_joins_later(project: Project, averaging: str) -> None:
+    """The others hand out their model between two steps, so they slow down until it has joined."""
     script = with_slow_first_step(
         "stall_until_logged(0, 'seventh step')",
-        "print('seventh step'); stall_until_logged(1, 'attached to')",
+        "print('seventh step'); stall_until_logged(1, 'attached to', within_s=3)",
     )
-    both = Comparison(project, script)
+    both = Comparison(project, changed(script, "count[0] == 6", "count[0] >= 6"))
     run = both.run_together(3, f"averaging={averaging}")
     run.check_merged([0, 1, 2])
     both.check_saved_is_merged()
