@@ -8,7 +8,7 @@ from launcher.jobs import Job, config
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 FAULT = """
-import os, signal, time
+import gc, os, signal, time
 from pathlib import Path
 
 steps = []
@@ -34,7 +34,9 @@ def after_step(step):
         if not has_averaged():
             time.sleep(0.3)  # worker 0 may send its first change only after a heartbeat and a step
     if me == 0 and step == 35:
-        wait_until(Path("done").exists)
+        [gossip] = [each for each in gc.get_objects() if issubclass(type(each), decent.Gossip)]
+        while not Path("done").exists():
+            gossip._session.pause(0.01)  # in which it hands out its model
     if me == 1 and step == 40 and not is_restarted:
         wait_until(has_averaged)
         os.kill(os.getpid(), signal.SIGKILL)
