@@ -299,3 +299,11 @@ def test_the_default_sends_factors_in_the_pieces_that_it_has(fault: str, pieces:
     assert [means(each).replica.pieces for each in c.workers.values()] == [pieces] * 2
     assert c.workers[1].context.stats.factored_values > VALUES
     assert bool(bytes_of(c, "values")) == (fault == "join")
+
+
+@in_both_modes
+@pytest.mark.parametrize("method", [workers, all_to_all], ids=["gossip", "all"])
+def test_no_factors_go_over_a_link_that_carries_signs(method: Any, has_late_jobs: bool) -> None:
+    c = method(3, 12, 30, has_late_jobs=has_late_jobs).run(12)
+    assert c.workers[0].context.stats.bytes_sent > VALUES / 8
+    assert [each.context.stats.factored_values for each in c.workers.values()] == [0, 0, 0]

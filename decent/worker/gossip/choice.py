@@ -2,7 +2,7 @@
 
 All follows from the time that one round in signs would take on the link. Factors are sent if the
 steps, the schedule and the round trip allow two rounds in that time, and the processor is fast
-enough to gain by them. So an edge begins in signs, and its first piece measures the link.
+enough to gain by them. The first pieces of an edge measure its link, in the sparse code.
 """
 
 import math
@@ -13,6 +13,8 @@ from decent.worker.context import Context
 
 ROUND_TRIPS = 4
 """that a round takes at the least"""
+FIRST_BITS = 0.05
+"""for each value, while the link is not measured"""
 
 
 class LinkMeter:
@@ -62,6 +64,8 @@ def bits_on_edge(
 ) -> float:
     """Return the bits that factors may take for each of so many `values`; 0 to send signs."""
     limits = context.limits
+    if link.byte_s is None and limits.bandwidth == math.inf:
+        return FIRST_BITS
     in_signs_s = signs_s(context, link, values, edges)
     step_s = context.clock.step_s or 0.0
     steps = max(edges, link.idle_steps)

@@ -137,12 +137,18 @@ class EdgeModel:
         return state.distances / max(1, state.number) / math.sqrt(self.z.size(piece))
 
     def encode(
-        self, piece: int, may_mix: bool, factor_bits: float, then: Callable[[Draft], None]
+        self,
+        piece: int,
+        may_mix: bool,
+        factor_bits: float,
+        then: Callable[[Draft], None],
+        is_probe: bool = False,
     ) -> None:
         """Have the store encode this end's half of the next exchange, and give it to `then`.
 
-        With `factor_bits`, it is to be in factors that take so many bits for each value. `then` is
-        not called if a new generation has begun, or if training has diverged.
+        With `factor_bits`, it is to be in factors that take so many bits for each value, or in the
+        sparse code if it `is_probe`. `then` is not called if a new generation has begun, or if
+        training has diverged.
         """
         slots = self._slots
         if len(slots.array) > 1:
@@ -152,6 +158,8 @@ class EdgeModel:
 
         def measure(may_settle: bool = True, code: Code | None = None) -> None:
             request = self._request_for(state, may_mix, factor_bits)
+            if is_probe and request.bits < 1:
+                request = request._replace(bits=0, share=sparse.density_for_bits(request.bits))
             self.coder.measure(piece, request, lambda changes: finish(changes, may_settle), code)
 
         def finish(changes: Changes, may_settle: bool) -> None:

@@ -319,7 +319,8 @@ class EdgeGossip:
             self._free_s = max(self._free_s, context.now_s - work_s) + work_s
         edge.encoding.add(piece)
         then = partial(self._on_encoded, edge, piece)
-        edge.model.encode(piece, not self._is_risky(edge, piece), bits, then)
+        is_probe = edge.link.byte_s is None and context.limits.bandwidth == math.inf
+        edge.model.encode(piece, not self._is_risky(edge, piece), bits, then, is_probe)
 
     @property
     def _own_weight(self) -> float:
