@@ -47,7 +47,7 @@ class Tiles(NamedTuple):
 
     def split(self, tensor: Tensor, values: int = 1) -> Sequence[Tensor]:
         """Return each tile's part of a `tensor` that has one entry for so many `values`."""
-        return [tensor] if self.size <= self.step else tensor.split(self.step // values)
+        return [tensor] if self.size <= self.step else torch.split(tensor, self.step // values)
 
 
 def padded(size: int) -> int:

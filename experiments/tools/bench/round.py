@@ -7,6 +7,7 @@ checksums and, for means, the check for outliers. Sockets and encryption are lef
 
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -93,7 +94,7 @@ class Group:
             worker = Worker(me, topology, PlainGossip(), schedule, state, settings, driver)
             self.stores.append(store)
             self.workers.append(worker)
-            worker.jobs.finish = lambda me=me: self._run_jobs(me)()
+            worker.jobs.finish = partial(self._finish_jobs, me)
             worker.start(0.0)
         self.exchange(is_waiting=True)
 
@@ -108,6 +109,9 @@ class Group:
                 worker.advance(self.steps, self._now_s)
 
         return pass_on
+
+    def _finish_jobs(self, me: int) -> None:
+        self._run_jobs(me)()
 
     def _run_jobs(self, me: int) -> Callable[[], None]:
         jobs = self.workers[me].jobs

@@ -50,9 +50,8 @@ class Block(nn.Module):
         heads = self.qkv(self.attention_norm(x)).unflatten(2, (3, -1, HEAD_WIDTH))
         q, k, v = heads.permute(2, 0, 3, 1, 4)  # each has the shape (row, head, position, value)
         attended = functional.scaled_dot_product_attention(q, k, v, is_causal=True)
-        x = x + self.out(attended.transpose(1, 2).flatten(2))
-        x = x + self.down(functional.gelu(self.up(self.mlp_norm(x))))
-        return x
+        x = torch.add(x, self.out(attended.transpose(1, 2).flatten(2)))
+        return torch.add(x, self.down(functional.gelu(self.up(self.mlp_norm(x)))))
 
 
 class GPT(nn.Module):
