@@ -163,7 +163,8 @@ class System:
             assert self.outer is not None
             effect = self.outer @ self.propagator(at - start) @ effect
             start = at
-        return self.propagator(max(0.0, end - start)) @ effect
+        whole: Array = self.propagator(max(0.0, end - start)) @ effect
+        return whole
 
     def drift(self, state: State, dt: float, since: float = 0.0) -> None:
         """Advance `state[S, d]` in place by `dt` from time `since`: momentum and outer steps."""
@@ -171,7 +172,8 @@ class System:
 
     def gradient_point(self, state: State) -> Array:
         """Return the parameters [d] at which the gradient is computed."""
-        return self.probe @ state
+        point: Array = self.probe @ state
+        return point
 
     def kick_by(self, state: State, gradient: State) -> None:
         """Apply a gradient event to `state[S, d]`; `gradient[d]` is that at `gradient_point`."""
@@ -198,7 +200,8 @@ def conserved_projection(flow: Array, *among: Array) -> Array:
     left, singular_values, _ = np.linalg.svd(effects, full_matrices=False)
     kernel = left[:, int((singular_values > _NEGLIGIBLE).sum()) :]
     projection = kernel @ kernel.T
-    return np.where(np.abs(projection) > _NEGLIGIBLE, projection, 0.0)
+    cleaned: Array = np.where(np.abs(projection) > _NEGLIGIBLE, projection, 0.0)
+    return cleaned
 
 
 def _matrix_exponential(matrix: Array) -> Array:

@@ -167,9 +167,8 @@ class SiteNorms:
         sums = functional.pad(torch.cat(rows, 1), (0, 0, 0, 1), value=1.0)
         counts = [e.num_batches_tracked for e in norms if e.num_batches_tracked is not None]
         label = np.float32(meeting % 2**24)
-        self._statistics.tell(
-            BUFFERS, np.concatenate([sums.flatten(), [*map(int, counts), label]]), self._share()
-        )
+        memo = np.append(sums.numpy(), np.array([*map(int, counts), label]))
+        self._statistics.tell(BUFFERS, memo, self._share())
         until_s = time.perf_counter() + patience_s
         while True:
             told = self._statistics.latest(BUFFERS)

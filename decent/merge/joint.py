@@ -98,7 +98,8 @@ class Affine(Joint):
 
     def combine(self, rows: Matrix, weights: Vector, relations: Relations | None) -> Vector:
         assert relations is not None
-        return self.shares(weights, relations) @ rows
+        merged: Vector = self.shares(weights, relations) @ rows
+        return merged
 
 
 def check_equal_weights(joint: Joint, weights: Vector) -> None:

@@ -28,7 +28,8 @@ class TaskArithmetic(Joint):
     based = True
 
     def combine(self, rows: Matrix, weights: Vector, relations: Relations | None) -> Vector:
-        return self.scale * (weights @ rows)
+        merged: Vector = self.scale * (weights @ rows)
+        return merged
 
 
 @dataclass(frozen=True)

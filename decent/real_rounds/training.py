@@ -118,7 +118,8 @@ def _run_rounds(
             gossip.step(**({} if problem.loss is None else {"loss": problem.loss}))
             curve.after_step(gossip.steps, math.nan if problem.loss is None else problem.loss)
             timer.wait_after(gossip.steps)
-    models = sum(channel.gather(channel.bytes[channel.me])) / problem.n / problem.start.nbytes
+    sent = channel.gather(float(channel.bytes[channel.me]))
+    models = sum(sent) / problem.n / problem.start.nbytes
     gossip.note(topology=summarise_graph(config, problem, models / latest.gradients))
     if notices := channel.encoding.notices():
         gossip.note(notices=notices)

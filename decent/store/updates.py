@@ -318,7 +318,8 @@ def _times(integers: Array, multiple: float, dtype: torch.dtype) -> Array:
         return (integers * multiple).astype(name)
     if abs(multiple) == 1:
         return (integers * int(multiple)).astype(name, copy=False)
-    return np.rint(integers * multiple).astype(name)
+    rounded: Array = np.rint(integers * multiple)
+    return rounded.astype(name)
 
 
 def _join(arrays: Sequence[Array], size: int) -> Array:

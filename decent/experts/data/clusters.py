@@ -247,7 +247,7 @@ def choose_held_out(groups: Indices, share: float, seed: int) -> NDArray[np.bool
     for group in order:
         if sizes[group] <= left:
             chosen[group] = True
-            left -= sizes[group]
+            left -= int(sizes[group])
     return chosen[groups]
 
 

@@ -53,7 +53,8 @@ class RoundingGrid:
     def values_of(self, numbers: Array) -> Array:
         values = np.empty(numbers.size)
         values[self._order] = numbers
-        return (values * self._directions + self._nearest) * self._steps + 0.0  # without −0
+        on_grid: Array = (values * self._directions + self._nearest) * self._steps
+        return on_grid + 0.0  # without −0
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

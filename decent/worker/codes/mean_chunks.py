@@ -92,6 +92,7 @@ class MeanEncoding:
                 return self.for_values.decode_message(payload, size, dtype).values
             assert self.reference is not None
             difference = self.for_differences.decode_message(payload, size, dtype).values
-            return self.reference[span] + difference
+            values: Array = self.reference[span] + difference
+            return values
         except ProtocolError:
             return None
