@@ -6,7 +6,6 @@ bfloat16, so no setting of the precision changes them.
 """
 
 from collections.abc import Sequence
-from itertools import groupby
 from typing import NamedTuple
 
 import numpy as np
@@ -15,7 +14,7 @@ from torch import Tensor
 
 from decent.store.parameters import Parameters
 from decent.store.reference import INT32, Reference
-from decent.store.workspace import ROW, Tiles, padded
+from decent.store.workspace import ROW, padded
 from decent.worker.codes.vectors import UNIT, DenseVector, Factors, FactorVector, SparseVector
 from decent.worker.jobs import Term
 from decent.worker.slots import Array
@@ -23,7 +22,9 @@ from decent.worker.wire.messages import GROUP
 
 EXACT_IN_BFLOAT16 = 256
 """bfloat16 has all integers up to this one."""
-SUMS = FOR_REFERENCE, FURTHER = 0, 1
+LOW_BITS = 0x55555555
+"""The lower bit of each pair of bits in a word."""
+FOR_REFERENCE, FURTHER = 0, 1
 """The two sums of an update: what the reference gets, and what the parameters get beyond that."""
 
 
@@ -50,19 +51,10 @@ def _full_terms(terms: Sequence[Term]) -> list[Term]:
 
 
 class _Signs(NamedTuple):
-    """One dense term of each piece: codes [rows, 1, GROUP], and for each sum the scales or None."""
+    """One dense term of each piece, by tile: its `_fields`, and for each sum its scales or None."""
 
-    bits: int
-    codes: Tensor
-    scales: list[Tensor | None]
-
-
-class _TiledSigns(NamedTuple):
-    """What one of the two sums has of a dense term: the codes and scales of each tile."""
-
-    term: _Signs
-    codes: Sequence[Tensor]
-    scales: Sequence[Tensor]
+    fields: Sequence[Tensor]
+    scales: list[Sequence[Tensor] | None]
 
 
 class _Products(NamedTuple):
@@ -87,14 +79,6 @@ class Update:
         self.size = self._span.stop - self._span.start
         self._starts = [reference.spans[each].start - self._span.start for each in pieces]
         self._dtype = torch.int64 if kind_of(terms[0])[0] else torch.int32
-        self._signs: list[_Signs] = []
-        self._products: list[_Products] = []
-        layers = [*zip(*map(_full_terms, terms), strict=True)]
-        for is_dense, alike in groupby(sorted(layers, key=_is_dense), _is_dense):
-            if is_dense:
-                self._signs = self._upload_signs([*alike])
-            else:
-                self._products = [*map(self._upload_factors, alike)]
         self._sparse = [
             (start, each)
             for start, own in zip(self._starts, terms, strict=True)
@@ -102,9 +86,11 @@ class Update:
             if isinstance(each.vector, SparseVector) and each.vector.positions.size
         ]
         self._changes_parameters = any(each.factor for own in terms for each in own)
-        self._masks_of: _Signs | None = None  # what the second scratch buffer holds
+        layers = [*zip(*map(_full_terms, terms), strict=True)]
+        self._products = [self._upload_factors(each) for each in layers if not _code_of(each[0])]
         self.tiles = self._space.tiles(self.size, may_tile and not (self._products or self._sparse))
-        self._sums = [_in_tiles(self._signs, which, self.tiles) for which in SUMS]
+        self._signs = self._upload_signs([each for each in layers if _code_of(each[0])])
+        self._expanded: _Signs | None = None  # the term whose signs are in scratch buffer 1
 
     def apply(self, parameters: Parameters) -> None:
         """Add the terms to the reference and to the `parameters`."""
@@ -133,38 +119,37 @@ class Update:
         Return whether it has one now.
         """
         if which == FOR_REFERENCE:
-            self._masks_of = None
-        ones, layers = self._sums[which]
-        if layers:
-            # A sign is 1 + 2·mask, where the mask is −1 for a set bit.
-            total = self._space.scratch(0, padded(size), self._dtype, GROUP)
+            self._expanded = None
+        total = self._space.scratch(0, padded(size), self._dtype, GROUP)
+        # The second sum begins with the term whose signs the first has left.
+        for term in self._signs if which == FOR_REFERENCE else self._signs[::-1]:
+            if (scales := term.scales[which]) is None:
+                continue
+            signs = self._expand(term, tile, padded(size))
             if has_sum:
-                total.add_(ones[tile])
+                total.addcmul_(signs, scales[tile])
             else:
-                total.copy_(ones[tile])
+                torch.mul(signs, scales[tile], out=total)
             has_sum = True
-            for term, codes, scales in layers:
-                self._add_masks(padded(size), term, codes[tile], scales[tile])
         for products in self._products:
             if any(scales[which] for *_, scales in products.blocks):
                 self._add_products(products, which, has_sum)
                 has_sum = True
         return has_sum
 
-    def _add_masks(self, size: int, term: _Signs, codes: Tensor, scales: Tensor) -> None:
+    def _expand(self, term: _Signs, tile: int, size: int) -> Tensor:
+        """Return a term's values −1, 0 and 1 in scratch buffer 1, with a row for each group."""
         space = self._space
-        total = space.scratch(0, size, self._dtype, 32 // term.bits, GROUP)
-        masks = space.scratch(1, size, torch.int32, 32 // term.bits, GROUP)
-        for bit in range(term.bits):
-            if self._masks_of is not term:
-                shifts = space.to_sign_bit if term.bits == 1 else space.to_sign_bit[bit::2]
-                torch.bitwise_left_shift(codes, shifts, out=masks)
-                masks.bitwise_right_shift_(space.sign_bit)
-            total.addcmul_(masks, scales, value=2 - bit)
-            self._masks_of = term if term.bits == 1 else None
+        if self._expanded is not term:
+            fields = term.fields[tile]
+            out = space.scratch(1, size, torch.int32, 16, *fields.shape[2:])
+            torch.bitwise_left_shift(fields, space.to_top_field, out=out)
+            out.bitwise_right_shift_(space.top_field)
+            self._expanded = term
+        return space.scratch(1, size, torch.int32, GROUP)
 
     def _add_products(self, products: _Products, which: int, has_sum: bool) -> None:
-        self._masks_of = None
+        self._expanded = None
         floats = self._space.scratch(1, self.size, torch.float32)
         views = [floats[span] for span, *_ in products.blocks]
         rows = []
@@ -188,7 +173,7 @@ class Update:
 
     def _in_floats(self, size: int, has_sum: bool, dtype: torch.dtype) -> Tensor:
         """Return the sum and the sparse terms' share of the parameters, in scratch buffer 1."""
-        self._masks_of = None
+        self._expanded = None
         values = self._space.scratch(1, size, dtype)
         if has_sum:
             values.copy_(self._space.scratch(0, size, self._dtype))
@@ -231,9 +216,14 @@ class Update:
         found = []
         for layer, own in zip(layers, kept, strict=True):
             codes = next(uploaded) if own is None else own
+            bits = _code_of(layer[0])
+            fields = self.tiles.split(_fields(codes, bits), ROW // bits)
             counts = map(any, zip(*map(multiples_of, layer), strict=True))
-            for_sums = [next(uploaded).view(-1, 1) if each else None for each in counts]
-            found.append(_Signs(_code_of(layer[0]), codes.view(-1, 1, GROUP), for_sums))
+            for_sums = [
+                self.tiles.split(next(uploaded).view(-1, 1), GROUP) if each else None
+                for each in counts
+            ]
+            found.append(_Signs(fields, for_sums))
         return found
 
     def _own_codes(self, layer: Sequence[Term]) -> Tensor | None:
@@ -269,30 +259,16 @@ class Update:
         )
 
 
-def _in_tiles(
-    terms: Sequence[_Signs], which: int, tiles: Tiles
-) -> tuple[Sequence[Tensor], list[_TiledSigns]]:
-    """Return the total of the scales in one of the two sums, and its terms, by tile.
+def _fields(codes: Tensor, bits: int) -> Tensor:
+    """Return the `codes` as signed numbers of two bits: 01 for 1, 11 for −1, and 00 for 0.
 
-    The second sum begins with the term whose masks the first has left.
+    Two shifts make an integer of such a field. The result has the shape [rows, 1, 2 / bits, GROUP],
+    because a word of signs becomes two: one for its even groups, and one for its odd groups.
     """
-    in_turn = terms if which == FOR_REFERENCE else terms[::-1]
-    found = [(each, scales) for each in in_turn if (scales := each.scales[which]) is not None]
-    if not found:
-        return (), []
-    layers = []
-    for each, scales in found:
-        row = ROW // each.bits
-        by_row = scales.view(-1, row // GROUP, 1)
-        layers.append(_TiledSigns(each, tiles.split(each.codes, row), tiles.split(by_row, row)))
-    ones = found[0][1]
-    if len(found) > 1:
-        ones = torch.stack([scales for _, scales in found]).sum(0, dtype=ones.dtype)
-    return tiles.split(ones, GROUP), layers
-
-
-def _is_dense(layer: Sequence[Term]) -> bool:
-    return bool(_code_of(layer[0]))
+    words = codes.view(-1, 1, 1, GROUP)
+    if bits == 1:
+        return torch.cat([words << 1, words], 2).bitwise_or_(LOW_BITS)
+    return (words & LOW_BITS) << 1 | ~words >> 1 & LOW_BITS
 
 
 def _operands(factors: Factors) -> tuple[Array, Array]:

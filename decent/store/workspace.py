@@ -66,9 +66,11 @@ class Workspace:
         self._views: dict[tuple[object, ...], Tensor] = {}  # of these, as each costs a microsecond
         self._ramp = torch.empty(0, dtype=torch.float32, device=device)
         bits = torch.arange(32, dtype=torch.int32, device=device).view(32, 1)
-        self.to_sign_bit = 31 - bits
-        """[32, 1]: the shift that makes each bit of a word its sign."""
-        self.sign_bit = self.to_sign_bit[0, 0]
+        self.to_top_field = (30 - bits[::2]).view(16, 1, 1)
+        """The shift that moves each pair of bits to the top of its word."""
+        self.top_field = bits[30, 0]
+        """Shifting a word right by this gives its top two bits as a signed number."""
+        self.sign_bit = bits[31, 0]
         """Shifting a word right by this gives −1 for a set sign bit, and 0 otherwise."""
         self.bit_values = torch.ones_like(bits) << bits
 
