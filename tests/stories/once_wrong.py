@@ -218,7 +218,6 @@ ONCE_WRONG = (
             Event("restart", (2,), 68.783, for_s=61.892),
         ),
         faster=2.0,
-        has_late_jobs=False,  # with them, it ends with 28.6 steps where 28.8 are due
     ),
     Story(
         20098,

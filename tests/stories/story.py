@@ -89,8 +89,6 @@ class Story:
     lossy: bool = False
     spare: bool = False
     private: bool = False
-    has_late_jobs: bool = True
-    """Jobs run after a step, as in a real run. Otherwise they run at once, as in a simulation."""
 
     @property
     def bit_s(self) -> float:

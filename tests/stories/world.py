@@ -189,7 +189,7 @@ class World:
             make=self._make,
             shares_progress=self._config.shares_progress and not (story.divided or story.private),
             encodes_heartbeats=False,
-            has_late_jobs=story.has_late_jobs,
+            has_late_jobs=True,
         )
         self._scripts = None
         if story.divided:

@@ -1,6 +1,7 @@
 """The factor of a worker's next update: from its `shares`, its `step_size` and its `drift`."""
 
 import math
+from typing import NamedTuple
 
 from decent.worker.continuous import drift
 from decent.worker.continuous.outbox import GRACE_S, SendRound
@@ -16,12 +17,30 @@ FORK_SENT = 0.03
 """A fork's difference counts as sent when this share of its squared norm is left."""
 
 
+class Leftover(NamedTuple):
+    """The changes that earlier rounds have left unsent, in one `version` of the common model.
+
+    They amount to so many `steps`, and keep the mean `factor` that they had. So what a worker has
+    learned alone counts in full, even if it is only sent when its peers are back.
+    """
+
+    version: int = -1
+    steps: float = 0.0
+    factor: float = 0.0
+
+    def factor_with(self, steps: int, factor: float) -> float:
+        """Return the factor of these changes together with so many new `steps`."""
+        return max(factor, (self.steps * self.factor + steps * factor) / (self.steps + steps))
+
+
 class UpdateScale:
     """Decides how much one worker's updates count. Its latest round was planned for `round_s`."""
 
     def __init__(self, replica: Replica, progress: ProgressTracker, wait: StepWait) -> None:
         self.weight = 1.0
         self.fork_left = 0.0  # the unsent share of what it has learned during a split
+        self._leftover = Leftover()
+        self._factor = 0.0  # of the latest piece, before the gain
         self._has_straggled = False  # so its difference has the changes of many steps
         self._has_script_written = False  # to the parameters, apart from optimizer steps
         self._replica = replica
@@ -34,7 +53,9 @@ class UpdateScale:
         statuses = [other.status for other in self._replica.peers_not_dead]
         return [self.weight, *(each.weight for each in statuses if each is not None)]
 
-    def next_factor(self, round_s: float, is_ending: bool, is_written: bool) -> float:
+    def next_factor(
+        self, round: SendRound, round_s: float, is_ending: bool, is_written: bool
+    ) -> float:
         """Return the factor of a piece's changes; 0 to send none of them."""
         replica = self._replica
         self._has_script_written |= is_written
@@ -45,8 +66,11 @@ class UpdateScale:
         if is_written:  # what a script has written is no step
             return counted.share
         is_long = self._has_straggled or self.fork_left > FORK_SENT
-        weight = counted.share if is_long else counted.factor
-        return weight * (replica.step_size.gain * replica.drift.update_scale)
+        if is_long or self._leftover.version != replica.version:
+            self._leftover = Leftover(replica.version)
+        factor = counted.share if is_long else counted.factor
+        self._factor = factor and self._leftover.factor_with(round.length, factor)
+        return self._factor * (replica.step_size.gain * replica.drift.update_scale)
 
     def _is_straggler(self) -> bool:
         """Return whether this worker still trains after half of the workers have finished.
@@ -87,6 +111,12 @@ class UpdateScale:
         return update_weight_of(members)
 
     # after a round
+
+    def note_unsent(self, round: SendRound) -> None:
+        left = min(1.0, round.left / round.found) if round.found else 0.0
+        self.fork_left *= left
+        steps = left * (self._leftover.steps + round.length)
+        self._leftover = self._leftover._replace(steps=steps, factor=self._factor)
 
     @property
     def _waits_for_all(self) -> bool:

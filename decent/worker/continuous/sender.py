@@ -337,7 +337,8 @@ class Sender:
             return
         if not piece:
             round.steps = max(round.steps, changes.step)
-        weight = self.scale.next_factor(self.round_s, self.rest.is_ending, self._is_written(piece))
+        is_written = self._is_written(piece)
+        weight = self.scale.next_factor(round, self.round_s, self.rest.is_ending, is_written)
         coded = None
         if weight and not (changes.has_diverged or round.collectors):
             try:
@@ -548,7 +549,7 @@ class Sender:
             if 2 * len(self._wait.awaited) >= len(self._replica.live_peers):
                 self._replica.own.give_up_held()  # their updates take its place during the wait
         is_all_sent = round.left <= ROUNDING**2 * round.norm or not self.scale.weight
-        self.scale.fork_left *= min(1.0, round.left / round.found) if round.found else 0.0
+        self.scale.note_unsent(round)
         if not self.rest.is_dropped:
             stats.sent_squared += max(0.0, round.found - round.left)
             stats.unsent_share = 0.0
