@@ -295,6 +295,19 @@ def test_a_slow_processor_slows_only_its_own_edges() -> None:
     assert rounds(c, 1, 2) > 25
 
 
+def test_an_edge_in_host_memory_does_not_slow_those_on_the_card() -> None:
+    c = gossip(family("ring", 4, rate=2), 40, **LARGE)
+    worker = c.workers[0]
+    context = worker.context
+    fast = WorkCosts(*[1e-15] * len(WorkCosts._fields))
+    share = WorkCosts().one_bit_s(True, peers=1) * LARGE["values"] / 4  # 4 s on the host
+    context.limits = replace(context.limits, costs=fast, job_share=share)
+    worker.jobs.slow = [worker.exchanges.edges[1].model.z.number]
+    c.run(40)
+    assert rounds(c, 0, 1) == pytest.approx(10, abs=3)
+    assert rounds(c, 0, 3) > 25
+
+
 @pytest.mark.long(unless=["2-0.02"])
 @pytest.mark.parametrize(("n", "latency_s"), [(2, 0.001), (2, 0.02), (3, 0.02)])
 def test_an_edge_regains_its_rate_after_a_loss(n: int, latency_s: float) -> None:

@@ -80,7 +80,8 @@ class EdgeGossip:
         self._wait = wait
         self._weight = weight
         self._is_paused = is_paused
-        self._free_s = -math.inf  # when this worker's store has time again
+        self._store_free_s = {False: -math.inf, True: -math.inf}
+        """when the store has time again, for edges that are `is_on_host` and for the others"""
         self.mixed = 0
         """counts the exchanges of single pieces"""
         self._waits = False  # for the guard of the state
@@ -210,7 +211,7 @@ class EdgeGossip:
                 for piece in edge.stream.overdue_chunks():
                     edge.late.add(piece)
                     number = edge.model.pieces[piece].number
-                    edge.send(piece, number, asks=True, free_s=self._free_s)
+                    edge.send(piece, number, asks=True, free_s=self._free_s(edge))
         if self._is_paused():
             for edge in self.edges.values():
                 edge.drafts.clear()
@@ -234,9 +235,16 @@ class EdgeGossip:
     def _next_opening_s(self) -> float:
         if self._leaves_room_for_download():
             return math.inf
-        times_s = [edge.free_s for edge in self._turns if self._next_piece(edge) is not None]
-        free_s = max(min(times_s, default=math.inf), self._free_s, self.context.bucket.open_s)
-        return free_s - self.context.lead_s
+        edges = (each for each in self._turns if self._next_piece(each) is not None)
+        free_s = min(map(self._opening_s, edges), default=math.inf)
+        return max(free_s, self.context.bucket.open_s) - self.context.lead_s
+
+    def _free_s(self, edge: Edge) -> float:
+        return self._store_free_s[edge.is_on_host]
+
+    def _opening_s(self, edge: Edge) -> float:
+        """Return when both ends' stores have time for an exchange."""
+        return max(edge.free_s, self._free_s(edge))
 
     def _leaves_room_for_download(self) -> bool:
         """Return whether to open no second exchange, because a newcomer reads the model here."""
@@ -270,7 +278,7 @@ class EdgeGossip:
         while not self._is_paused() and self._next_opening_s() <= context.now_s:
             for edge in self._turns:
                 piece = self._next_piece(edge)
-                if piece is not None and edge.free_s - context.lead_s <= context.now_s:
+                if piece is not None and self._opening_s(edge) - context.lead_s <= context.now_s:
                     self._turns = [*(each for each in self._turns if each is not edge), edge]
                     self._encode(edge, piece)
                     break
@@ -316,7 +324,8 @@ class EdgeGossip:
         bits = edge.bits_of_factors(max(1, len(self.peers.neighbours)))
         if edge.peer.id not in self._wait.awaited:  # otherwise training has time for it
             work_s = edge.work_s(piece, bits)
-            self._free_s = max(self._free_s, context.now_s - work_s) + work_s
+            begins_s = max(self._free_s(edge), context.now_s - work_s)
+            self._store_free_s[edge.is_on_host] = begins_s + work_s
         edge.encoding.add(piece)
         then = partial(self._on_encoded, edge, piece)
         is_probe = edge.link.byte_s is None and context.limits.bandwidth == math.inf
@@ -364,7 +373,9 @@ class EdgeGossip:
             piece = next(iter(edge.drafts))
             if self._commit(edge, piece):
                 edge.stream.on_sent(piece)
-                edge.send(piece, edge.model.pieces[piece].number, asks=True, free_s=self._free_s)
+                edge.send(
+                    piece, edge.model.pieces[piece].number, asks=True, free_s=self._free_s(edge)
+                )
 
     def receive(self, peer: Peer, packet: m.Packet, refusal: str = "") -> None:
         """Handle a peer's message. With a `refusal`, no further exchange is made."""
@@ -394,7 +405,7 @@ class EdgeGossip:
         if message.seq < state.number:
             self.context.stats.duplicates += 1
             if message.asks and message.seq == state.number - 1:
-                edge.send(piece, message.seq, asks=False, free_s=self._free_s)
+                edge.send(piece, message.seq, asks=False, free_s=self._free_s(edge))
             return
         if refusal == MERGING:  # the peer has returned, and cannot merge with an open exchange
             self.repair(edge.peer.id)
@@ -452,7 +463,7 @@ class EdgeGossip:
             return
         edge.measure_link(received, self._wait)
         if is_answer:
-            edge.send(piece, state.number, asks=False, free_s=self._free_s)
+            edge.send(piece, state.number, asks=False, free_s=self._free_s(edge))
         if state.number >= edge.round:
             edge.join_round(state.number + 1)
         self.mixed += 1

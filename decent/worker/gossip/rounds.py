@@ -64,6 +64,11 @@ class Edge:
     def is_idle(self) -> bool:
         return not (self.stream.queue or self.stream.in_flight or self.encoding)
 
+    @property
+    def is_on_host(self) -> bool:
+        """Whether z has found no room on the GPU, where those of other edges are."""
+        return self.model.z.number in self._context.jobs.slow
+
     def is_open(self, piece: int) -> bool:
         """Return whether `piece` is being exchanged, apart from an exchange that is overdue."""
         flight = self.stream.in_flight.get(piece)
@@ -99,7 +104,7 @@ class Edge:
         """Return the time that the store gets for an exchange."""
         context = self._context
         limits = context.limits
-        costs = WorkCosts() if self.model.z.number in context.jobs.slow else limits.costs
+        costs = WorkCosts() if self.is_on_host else limits.costs
         size = self.model.z.size(piece)
         if not self.model.coder.has_dense_code:
             return (MESSAGE_S + costs.one_bit_s(False, peers=1) * size) / limits.effort
