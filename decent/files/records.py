@@ -129,6 +129,8 @@ class PartLimits(TypedDict, total=False):
     """Each size has to be a multiple of this."""
     whole_because: str
     """why it can bear no part at all"""
+    needs_whole_card: bool
+    """whether it has lacked memory while the exchange had arrays on its device"""
     variables: dict[str, str]
     """those that it sets for torch, which a new interpreter has to load with them"""
     repeats_fully: bool

@@ -10,7 +10,6 @@ from contextlib import suppress
 import numpy as np
 import torch
 
-from decent.model.device_copies import has_streams
 from decent.store.parameters import Parameters
 from decent.store.store import ModelStore, Results
 from decent.store.workspace import BUCKET, HOST, padded, workspace_on
@@ -40,18 +39,19 @@ def room_bytes(device: torch.device) -> float:
     return float(min(free + reserved, share * total) - MARGIN * needed)
 
 
-def move_to_device(store: ModelStore, may_set_aside: bool) -> None:
+def move_to_device(store: ModelStore, may_set_aside: bool) -> bool:
     """Move as many references to the parameters' device as fit, and let later ones follow.
 
-    If the store `may_set_aside` changes, it needs two more copies of the model.
+    If the store `may_set_aside` changes, it needs two more copies of the model. Return whether the
+    device has room for any array.
     """
     parameters = store.parameters
     device = parameters.device
-    if not has_streams(device):
-        return
     vector_bytes = parameters.dtype.itemsize * parameters.size
     room = room_bytes(device)
-    if parameters.are_rounded and vector_bytes <= room:
+    if room < vector_bytes:
+        return False
+    if parameters.are_rounded:
         room -= vector_bytes
         parameters.move_rounded_off(device)
     bucket = padded(min(BUCKET, parameters.size))
@@ -69,6 +69,7 @@ def move_to_device(store: ModelStore, may_set_aside: bool) -> None:
                     workspace_on(device).scratch(number, bucket, parameters.dtype)
                 reference.move_to(device)
         store.device_for = device_for
+    return True
 
 
 def measure_costs(device: torch.device, values: int) -> WorkCosts:

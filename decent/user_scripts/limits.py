@@ -72,6 +72,8 @@ def describe(limits: PartLimits, size: int) -> str:
     """Explain why a worker starts again with these `limits`, after a step on `size` samples."""
     if "whole_because" in limits:
         return f"{limits['whole_because']}, so it starts again with whole ones"
+    if "needs_whole_card" in limits:
+        return "the script needs its card's memory, so it starts again and exchanges in host memory"
     if "repeats_fully" in limits:
         return "the script fails while it catches up, so it starts again and computes each step"
     if "multiple" in limits:

@@ -413,10 +413,9 @@ class ScriptObserver:
             can_restart = not world.phases
         else:
             can_restart = len(world.phases) == 1 and not training.averaging.is_merged
-            can_restart &= training.division.way is not SplitMode.NOTHING
-        if not (can_restart and passes and world.n > 1 and self.is_observed):
+        if not (can_restart and world.n > 1 and self.is_observed):
             return None
-        found = _limits_after(error, self.loaders, passes, training)
+        found = _limits_after(error, self.loaders, training)
         if found is None or found.items() <= world.limits.items():
             return None
         if training is not None and not training.fast_forward.is_active:
@@ -436,12 +435,15 @@ class ScriptObserver:
 
 
 def _limits_after(
-    error: BaseException,
-    loaders: LoaderTracker,
-    passes: list[LoaderPass],
-    training: ScriptTraining | None,
+    error: BaseException, loaders: LoaderTracker, training: ScriptTraining | None
 ) -> PartLimits | None:
-    """Return limits that may avoid an `error` on the batch of the last of these `passes`."""
+    """Return limits that may avoid an `error` on the latest batch."""
+    session = training.gossip.peer_session if training else None
+    if session and session.uses_card_memory and limits.is_out_of_memory(error):
+        return {"needs_whole_card": True}
+    passes = loaders.in_use
+    if not passes or (training and training.division.way is SplitMode.NOTHING):
+        return None
     size, whole, *_ = passes[-1].cut
     source = passes[-1].source
     if limits.is_out_of_memory(error):

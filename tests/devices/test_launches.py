@@ -36,9 +36,9 @@ print("said", json.dumps({"losses": [each.item() for each in losses], **counts._
 """
 
 
-def launch(project: Project, variables: dict[str, str], *options: str) -> Run:
+def launch(project: Project, variables: dict[str, str], *options: str, script: str = SCRIPT) -> Run:
     """Run the script on two workers, and check that they have learned together."""
-    words = ["launch", "-n", "2", "-o", project.run.folder, *options, project.write(SCRIPT)]
+    words = ["launch", "-n", "2", "-o", project.run.folder, *options, project.write(script)]
     command = [sys.executable, "-m", "decent", *words]
     done = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr + project.describe()
@@ -69,3 +69,21 @@ def test_a_store_without_room_stays_on_the_host(strict: Path, project: Project) 
     for me in range(2):
         assert "host memory" in run.log(me)
         assert run.said(me, "allocated")[0] < 12 * VALUES
+
+
+@pytest.mark.parametrize("loader", ["DataLoader", "Tensor.split"])
+def test_a_script_gets_all_of_the_card_if_it_needs_that_later(
+    strict: Path, project: Project, loader: str
+) -> None:
+    total = 100 * VALUES
+    later = f"""
+    if step == 15:  # alone it has the weights, their gradients and a few small tensors
+        torch.empty({total - 10 * VALUES}, dtype=torch.uint8, device="strict")
+    if step == 30:"""
+    script = SCRIPT.replace("\n    if step == 30:", later)
+    if loader != "DataLoader":
+        script = script.replace("utils.data.DataLoader", loader)
+    variables = {"PYTHONPATH": str(strict), "STRICT_MEMORY_BYTES": str(total)}
+    run = launch(project, variables, script=script)
+    for me in range(2):
+        assert "starts again and exchanges in host memory" in run.log(me)

@@ -90,6 +90,10 @@ class JobRunner:
         self.last_step_values: Snapshot | None = None
         """What a caller compares the model with. Jobs alone do not make it differ."""
         self.is_closed = False
+        self.may_use_card = True
+        """False if the script has run out of memory before."""
+        self.has_moved = False
+        """Whether some of the store is on a GPU, or may go there."""
         self._spec = spec
         self._shared = shared
         self._communicator = communicator
@@ -265,7 +269,8 @@ class JobRunner:
 
     def _move_to_device(self) -> None:
         store = self.model.store
-        placement.move_to_device(store, may_set_aside=self._spec.settings.detects_drift)
+        if self.may_use_card:
+            self.has_moved = placement.move_to_device(store, self._spec.settings.detects_drift)
         self._send_costs()
         on_host = [each for each in store.references.values() if each.workspace.is_host]
         if on_host:

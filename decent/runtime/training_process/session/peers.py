@@ -104,6 +104,7 @@ class PeerSession(Session):
         try:
             is_one_pass = world.is_attached and len(optimizers) == 1
             self._jobs = JobRunner(spec, shared, self.communicator, model, is_one_pass)
+            self._jobs.may_use_card = "needs_whole_card" not in world.limits
             self._hooks = OptimizerHooks(inventory, optimizers, self._jobs, not world.is_attached)
             comparison = common_start.compare_with_first_worker(
                 world, inventory, disagreement.describe_setup(optimizers), shared, meanwhile
@@ -183,6 +184,11 @@ class PeerSession(Session):
 
     def pause(self, seconds: float) -> None:
         self._jobs.pause(seconds)
+
+    @property
+    def uses_card_memory(self) -> bool:
+        """Whether the exchange has arrays on the model's GPU."""
+        return self._jobs.has_moved
 
     def run_jobs_if_aside(self) -> None:
         """Let the exchanges go on at any point of the script, if they do not use its model."""
