@@ -129,6 +129,11 @@ class OwnFiles:
         self._missing: dict[str, Path] = {}  # real path → the hidden file that could be there
         self._revealed: dict[Path, int] = {}  # those that are there now, and their times
 
+    @property
+    def is_hiding(self) -> bool:
+        """Whether the writes of this process are redirected now."""
+        return self._is_on
+
     def begin(self, run: Path, hidden: Path, is_main: bool) -> None:
         """Start redirecting writes to the folder `hidden`; in the main process, only on request."""
         self._overlay = HiddenFiles(hidden, run, self._wait)
