@@ -17,7 +17,7 @@ import msgspec
 from decent import environ
 from decent.config import Config
 from decent.errors import DataDiffer
-from decent.files import digests, hidden, script_logs
+from decent.files import digests, hidden, script_logs, trials
 from decent.files.copies import live_folder
 from decent.files.records import FaultRecord, Outcome, WorkerResult, WorkerStatus
 from decent.files.run_folder import MERGED, RunFolder
@@ -578,6 +578,8 @@ class Supervisor:
     def keep_one_set_of_files(self) -> None:
         """Delete the script's files of further workers, unless the first one did not finish."""
         if self._files.baseline.exists() or self._files.simulated.exists():  # files stay hidden
+            for process in self.processes:
+                trials.gather_files(process.folder)
             return
         done = [each for each in self.processes if each.state == "done"]
         first = self.processes[0]

@@ -43,6 +43,7 @@ FRAMEWORKS = {
     "keras.src.backend.torch.optimizers.torch_optimizer": "keras",
 }
 """a module of a framework → the module of `decent.user_scripts.frameworks` for it"""
+_redirections: list[OwnFiles] = []
 
 
 def names_used_with_decent(world: World) -> set[str]:
@@ -94,10 +95,7 @@ def names_used_in_file(file: Path) -> set[str]:
 
 def attach(world: World) -> ScriptObserver | None:
     """Observe the script from now on, unless it has a Gossip of its own."""
-    if world.is_trial:
-        _isolate_script_output(world)
-    elif world.folder is not None:
-        log_written_files(world.folder, RunFolder(world.folder).worker(world.me).written)
+    follow_files(world, hides=False)
     names = names_used_with_decent(world)
     if "Gossip" in names or world.ranks > 1:
         after_import([moved_classes.OPACUS], partial(_attach_to_framework, None))
@@ -120,20 +118,38 @@ def attach(world: World) -> ScriptObserver | None:
     moved_classes.check_after_imports()
     may_catch_up = world.span is not None or world.rejoins or bool(world.here)
     may_catch_up |= world.first_phase > 1
-    if (may_catch_up or not main_process.is_main()) and not world.is_simulated:
+    if (may_catch_up or not main_process.is_main()) and not world.is_trial:
         hidden = RunFolder(world.folder).worker(world.me).hidden
         script.files.begin(world.folder, hidden, main_process.is_main())
+        _redirections.append(script.files)
     if world.me:
         main_process.disable_uploads()
     return script
 
 
-def _isolate_script_output(world: World) -> None:
-    """Redirect the script's file writes to this worker's folder, and disable uploads."""
-    assert world.folder is not None
-    hidden = RunFolder(world.folder).worker(world.me).hidden
-    OwnFiles(wait=lambda: None).begin(world.folder, hidden, is_main=False)
-    main_process.disable_uploads()
+def follow_files(world: World, hides: bool) -> None:
+    """Note the files that this process writes, and redirect them if it `hides` them.
+
+    A trial always hides them, and uploads nothing.
+    """
+    while _redirections:  # of the fork server
+        _redirections.pop().end(None)
+    if world.folder is None:
+        return
+    worker = RunFolder(world.folder).worker(world.me)
+    if world.is_trial:
+        hides = not worker.protected.exists()
+        main_process.disable_uploads()
+    else:
+        log_written_files(world.folder, worker.written)
+    if hides:
+        _redirections.append(OwnFiles(wait=lambda: None))
+        _redirections[-1].begin(world.folder, worker.hidden, is_main=False)
+
+
+def hides_files() -> bool:
+    """Return whether this process's writes are redirected now."""
+    return any(each.is_hiding for each in _redirections)
 
 
 def _attach_to_framework(script: ScriptObserver | None, module: ModuleType) -> None:

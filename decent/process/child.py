@@ -18,6 +18,8 @@ from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 
+from msgspec import structs
+
 from decent.config import Config
 from decent.errors import (
     ConfigError,
@@ -28,11 +30,11 @@ from decent.errors import (
     UnknownLength,
     describe_exception,
 )
-from decent.files import streams
+from decent.files import streams, trials
 from decent.files.run_folder import RunFolder
 from decent.files.worker_log import LOG_VARIABLE, say
 from decent.inputs import credentials, finder
-from decent.inputs.script import IN_WORKER
+from decent.inputs.script import IN_WORKER, Script
 from decent.learning import Trainer
 from decent.learning.held_out import compares_models
 from decent.learning.step_timer import StepTimer
@@ -254,7 +256,15 @@ def _run_as_main(here: World, threads: WorkerThreads) -> None:
         atexit.register(script.turns.announce_script_ended)
     with _explaining_missing_group(here), attaching.retrying_with_other_parts(here, script):
         before_import_of_torch(here, threads.update)
-        run_main(here.config.script)
+        run_main(_program_of(here))
+
+
+def _program_of(here: World) -> Script:
+    script = here.config.script
+    if here.folder is None or script.file is None or not here.is_trial:
+        return script
+    worker = RunFolder(here.folder).worker(here.me)
+    return structs.replace(script, file=trials.script_to_run(worker, script.file))
 
 
 def _hide_secrets_in_output(arguments: Sequence[str]) -> None:
@@ -297,6 +307,8 @@ def main(assignment: WorkerAssignment, pipe: Connection) -> None:
     here = reports.with_supervisor_pipe(World(**assignment, lock=lock), pipe)
     if here.n > 1 and not here.config.apart:
         helper.fork_early(communicator_main.main)
+    if here.config.script.is_set and here.is_trial:
+        trials.isolate(folder, here.me, len(here.here or range(here.n)), here.config.script.file)
     if here.config.script.is_set and here.ranks == 1:
         here = pass_world_to_children(here, assignment, pipe)
     sys.exit(run(here))

@@ -4,31 +4,93 @@ On the fast path it gets their descriptors. It is a new interpreter, unless `for
 a fork starts much faster. Otherwise it is spawned, and opens both by their names.
 """
 
+import math
 import os
 import pkgutil
+import signal
 import socket
 import subprocess
 import sys
+import time
+import traceback
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
+from typing import NoReturn
 
 from decent.system import FAST_PATHS, memory, signals
 from decent.system.channel import SocketConnection, wait
 from decent.system.children import Parent
-from decent.system.fork import Fork
+from decent.system.fork_server import UNKNOWN
 from decent.system.locks import FamilyLock, PathLock
-from decent.system.spawn import SpawnedProcess
+from decent.system.spawn import FAILED, SpawnedProcess
 
 Main = Callable[[Connection, int], None]
 """is called with the channel to the parent, and the descriptor of the shared memory"""
-Process = Fork | subprocess.Popen[bytes]
+type Process = Fork | subprocess.Popen[bytes]
 ONE_THREAD = {"OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1"}
 PARENT_POLL_S = 1.0
+POLL_S = 0.01
 _forks: dict[int, tuple[Fork, socket.socket]] = {}
 """by the id of the process that may use it: a fork that waits to be a helper, and its socket"""
+
+
+class Fork:
+    """A copy of this process that runs `main()` and ends.
+
+    Of the open descriptors it has only the standard streams and `keep`. Its methods are those of
+    `subprocess.Popen`.
+    """
+
+    def __init__(self, main: Callable[[], object], keep: int) -> None:
+        self._code: int | None = None
+        self.pid = os.fork()
+        if self.pid == 0:
+            _run_and_exit(main, keep)
+
+    def poll(self) -> int | None:
+        """Return the exit code; None while it runs, UNKNOWN if other code has reaped it."""
+        if self._code is None:
+            try:
+                pid, status = os.waitpid(self.pid, os.WNOHANG)
+            except ChildProcessError:
+                self._code = UNKNOWN
+            else:
+                self._code = os.waitstatus_to_exitcode(status) if pid else None
+        return self._code
+
+    def wait(self, timeout: float = math.inf) -> int:
+        """Wait for the end of the process, and return its exit code. Raises TimeoutExpired."""
+        end_s = time.perf_counter() + timeout
+        while (code := self.poll()) is None:
+            if time.perf_counter() > end_s:
+                raise subprocess.TimeoutExpired("fork", timeout)
+            time.sleep(POLL_S)
+        return code
+
+    def kill(self) -> None:
+        """End the process with SIGKILL."""
+        if self.poll() is None:
+            os.kill(self.pid, signal.SIGKILL)
+
+
+def _run_and_exit(main: Callable[[], object], keep: int) -> NoReturn:
+    """Run `main()` in a forked child, and exit without calling the parent's `atexit` handlers."""
+    code = FAILED
+    try:
+        os.closerange(3, keep)
+        os.closerange(keep + 1, os.sysconf("SC_OPEN_MAX"))
+        main()
+        code = 0
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        with suppress(OSError, ValueError):
+            sys.stdout.flush()
+            sys.stderr.flush()
+        os._exit(code)
 
 
 def fork_early(main: Main) -> None:

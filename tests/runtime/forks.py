@@ -13,7 +13,7 @@ import threading
 from functools import partial
 
 from decent.system import helper
-from decent.system.fork import Fork
+from decent.system.helper import Fork
 
 NUMBER = struct.Struct("i")
 """a request is a process id, or START; the answer is an exit code, RUNS, or the new process id"""

@@ -14,7 +14,7 @@ import pytest
 from decent.files import streams
 from decent.process import communicator_main
 from decent.system import helper
-from decent.system.fork import Fork
+from decent.system.helper import Fork
 from decent.topology import family
 from tests.runtime.nodes import Node, ready, settle, train, until
 

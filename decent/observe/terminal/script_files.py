@@ -7,7 +7,7 @@ from pathlib import Path
 
 from rich.filesize import decimal
 
-from decent.files.hidden import files_below, written_files
+from decent.files.hidden import HiddenFiles, files_below, written_files
 from decent.files.run_folder import RunFolder
 from decent.files.text_files import make_printable
 from decent.observe.formatting import format_count
@@ -48,11 +48,17 @@ def describe_script_files(run: Path) -> str:
 def describe_simulated_files(run: Path) -> str:
     """Say where the first worker of a simulated script has its files; empty if it has none."""
     files = RunFolder(run)
-    written = [own for own, _ in files_below(files.worker(0).hidden)]
-    if not (files.simulated.exists() and written):
+    if not files.simulated.exists():
+        return ""
+    caches = HiddenFiles(run, run, wait=lambda: None)
+    hidden = files_below(files.worker(0).hidden)
+    written = [own for own, real in hidden if caches.place(real) is not real]
+    if not written:
         return ""
     where = run / _common_path(written).relative_to(run.absolute())
-    return make_printable(f"the script's files, which have replaced none of yours: {where}")
+    if all(each.protected.exists() for each in files.existing_workers()):
+        return make_printable(f"the script's files, which have replaced none of yours: {where}")
+    return make_printable(f"the script's files, from a copy of its folder: {where}")
 
 
 def _common_path(paths: Collection[Path]) -> Path:
