@@ -41,6 +41,8 @@ READ_LATER = re.compile(
     r"|KMP_DUPLICATE_LIB_OK|KMP_INIT_AT_FORK|PYTORCH_NVML_BASED_CUDA_CHECK"
 )
 """those among them that work anyway. Importing scikit-learn or Lightning sets the last three"""
+ranks_of_script: dict[str, str] = {}
+"""the rank variables that this worker's script can get, even if they are not in its environment"""
 
 
 def set_environment(world: World, is_attached: bool = False) -> None:
@@ -59,8 +61,9 @@ def set_environment(world: World, is_attached: bool = False) -> None:
     if is_attached and world.n > 1 and cards.visible_gpus():
         _divide_gpus_of_script(world, here.index(world.me), len(here))
     if world.config.runtime.ranks and is_attached:
-        _expose_ranks_on_demand(variables, world.asked_for_rank)
+        expose_ranks_on_demand(variables, world.asked_for_rank)
     elif world.config.runtime.ranks:
+        ranks_of_script.update(variables)
         os.environ.update(variables)
         if loaded := sys.modules.keys() & {*LIBRARIES}:
             _hide_ranks(variables, min(loaded))
@@ -123,12 +126,13 @@ def before_import_of_torch(world: World, call: Callable[[], None]) -> None:
     builtins.__import__ = watch  # finders are not asked for a module that is loaded
 
 
-def _expose_ranks_on_demand(variables: Mapping[str, str], asked: list[str]) -> None:
+def expose_ranks_on_demand(variables: Mapping[str, str], asked: list[str]) -> None:
     """Expose the rank `variables` only to code that requires them, and list those in `asked`.
 
     `os.environ[name]` finds them, and `get` does if its default is a rank of 0. The `LIBRARIES` use
     `get`, so that ends with their import; RANK then only tells the main process from the others.
     """
+    ranks_of_script.update(variables)
     kind: Any = type(os.environ)
 
     class RankEnvironment(kind):  # type: ignore[misc]

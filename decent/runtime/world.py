@@ -79,6 +79,8 @@ class World:
     """the number of this process among those that train the worker (see `worker_group`)"""
     before_gossip: Callable[[World], None] = lambda world: None
     """is called before a Gossip is created"""
+    may_train: Callable[[], bool] = lambda: True
+    """returns False in a child process of a script that has begun to train by itself"""
     on_own_gossip: list[Callable[[], None]] = field(default_factory=list)
     """are called before that, if the script itself creates it"""
     asked_for_rank: list[str] = field(default_factory=list)
@@ -153,6 +155,12 @@ class World:
         Raises ConfigError if the run has another that has not ended, because peers, files and the
         summary know one model for each worker at a time.
         """
+        if not self.may_train():
+            raise ConfigError(
+                f"a child process of worker {self.me} cannot create a Gossip, because that worker "
+                "trains in its own process",
+                remedy="create each Gossip in the script's own process, or all in its children",
+            )
         for call in () if self.is_attached else self.on_own_gossip:
             call()
         self.before_gossip(self)

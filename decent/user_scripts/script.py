@@ -36,7 +36,7 @@ from decent.user_scripts.fast_forward.past import Past
 from decent.user_scripts.fast_forward.replay import Replay
 from decent.user_scripts.files import OwnFiles
 from decent.user_scripts.lifecycle import TrainingLifecycle, choose_seed
-from decent.user_scripts.loaders.passes import LoaderPass, LoaderTracker, Start
+from decent.user_scripts.loaders.passes import LoaderTracker, Start
 from decent.user_scripts.main_process import LocalBarriers, first_local_worker
 from decent.user_scripts.model import optimized_parameters
 from decent.user_scripts.optimizers import ScriptOptimizers
@@ -108,8 +108,10 @@ class ScriptObserver:
 
     @property
     def _observes_process(self) -> bool:
-        """Whether this process is observed; not if it was forked during a training."""
-        return self.is_observed and (self.current_training is None or self._calls.is_own_process)
+        """Whether this process is observed; not if it is a child of one that trains."""
+        if self.current_training is None:
+            return self.is_observed and here().may_train()
+        return self.is_observed and self._calls.is_own_process
 
     @property
     def _is_call_from_script(self) -> bool:

@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from itertools import count
+from multiprocessing import current_process
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -48,8 +49,8 @@ _calls = count()
 """numbers the calls of this process"""
 _outcomes: dict[str, bool] = {}
 """whether each call of this process has succeeded, by its number"""
-_is_in_block = False
-"""also for the threads and forks of the block, because the block may wait for them"""
+is_in_block = False
+"""also for the threads and child processes of the block, because the block may wait for them"""
 _turn: PathLock | None = None
 """the lock, while it is this worker's turn"""
 
@@ -65,16 +66,17 @@ def first() -> Iterator[None]:
     All workers run the block, so it has to check whether the work is done. If the first worker
     fails, the next one goes first. A script that runs alone does not wait. Blocks may be nested.
     """
-    global _is_in_block
-    if _is_in_block:
+    global is_in_block
+    # multiprocessing sets this while a child repeats the top level of the script.
+    if is_in_block or getattr(current_process(), "_inheriting", False):
         yield
         return
     with _choose_order(here()):
-        _is_in_block = True
+        is_in_block = True
         try:
             yield
         finally:
-            _is_in_block = False
+            is_in_block = False
 
 
 def _choose_order(world: World) -> AbstractContextManager[None]:
