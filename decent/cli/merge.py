@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import compress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -45,8 +46,8 @@ if TYPE_CHECKING:
 @click.option(
     "--same",
     multiple=True,
-    type=click.Choice(["base", "scale"]),
-    help="What the adapters have in common, although their files do not show it. Repeatable.",
+    type=click.Choice(["base", "scale", "config"]),
+    help="What the models have in common, although their files do not show it. Repeatable.",
 )
 @click.option(
     "--base", type=FILE, metavar="FILE", help="The model from which all others were fine-tuned."
@@ -101,6 +102,9 @@ def merge(
     if len(models) < 2:
         message = f"{models[0]} is the only model"
         raise ModelError(message, remedy="give at least two models to merge")
+    if models[0].is_dir():  # the result gets the configuration of the first that counts
+        models = tuple(compress(models, numbers))
+        numbers = [*filter(None, numbers)]
     folders = models[0].is_dir()
     if folders:
         check_folder(out)
@@ -114,12 +118,16 @@ def merge(
     def merge_files(files: Sequence[Path], target: Path, start: Path | None) -> MergedFile:
         return merge_models(files, target, numbers, operator, start, wanted_rank, same)
 
-    card = adapters.merge_cards(models) if (models[0] / adapters.CARD).is_file() else None
-    if card is not None and all(adapters.read_card(each).fingerprint for each in models):
+    experts = [each.parent if each.name == adapters.WEIGHTS else each for each in models]
+    experts = [*compress(experts, numbers)]
+    card = adapters.merge_cards(experts) if (experts[0] / adapters.CARD).is_file() else None
+    if card is not None and all(adapters.read_card(each).fingerprint for each in experts):
         same = (*same, "base")  # `merge_cards` has compared their weights
     with explaining_write_errors(out):
         if folders:
-            files, copied, warnings = folder_merge.merge_folders(models, out, base, merge_files)
+            files, copied, warnings = folder_merge.merge_folders(
+                models, out, base, merge_files, "config" in same
+            )
             if card is not None:
                 adapters.write_card(out, card)
                 copied.remove(adapters.CARD)

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import pairwise
+from itertools import filterfalse, pairwise
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -46,16 +46,11 @@ VARIANTS = {
 """settings of LoRA with which the change is not a product of two factors, and their names"""
 CHANGE_THE_BASE = "pissa", "olora", "corda", "astra", "loftq", "lora_ga"
 """values of `init_lora_weights` with which peft also changes the base model"""
-MUST_AGREE = (
-    "peft_type",
-    "task_type",
-    "feedforward_modules",
-    "layer_replication",
-    "trainable_token_indices",
-    "alora_invocation_tokens",
-    "lora_bias",
+MAY_DIFFER = re.compile(
+    r"dropout|^init_|(eva|loftq|runtime)_config|megatron_core|qalora_group_size|fan_in_fan_out|"
+    r"inference_mode|peft_version|auto_mapping|base_model|revision|^bias$|modules_to_save"
 )
-"""settings that say what the tensors mean"""
+"""settings that do not say what the tensors mean, or that are checked in another way"""
 TARGETS = "target_modules", "exclude_modules", "layers_to_transform", "layers_pattern"
 """settings that say which modules have an adapter"""
 
@@ -192,7 +187,8 @@ def _check_supported(config: AdapterConfig) -> None:
 
 def _check_settings_match(first: AdapterConfig, other: AdapterConfig) -> None:
     """Raise ModelError if two adapters differ in a setting that must match, such as `peft_type`."""
-    for key in MUST_AGREE:
+    keys = {*first.settings, *other.settings} - {*SCALING, *TARGETS}
+    for key in sorted(filterfalse(MAY_DIFFER.search, keys)):
         one = _normalise_setting(first.settings.get(key))
         two = _normalise_setting(other.settings.get(key))
         if one != two and not (key == "task_type" and None in (one, two)):

@@ -48,7 +48,7 @@ from decent.merge_files.adapter_merge import (
     merge_layers,
     metadata_for_all_ranks,
 )
-from decent.merge_files.meanings import align_labels_and_tokens
+from decent.merge_files.meanings import align_meanings
 from decent.merge_files.merge_inputs import MergeInput, align_names, open_tensors, weight_files
 from decent.model.buffers import Vector, flatten_tensors, restore_tensors, running_mean_of
 from decent.model.model_file import ALIASES, FOR_TRANSFORMERS
@@ -110,9 +110,9 @@ def merge_models(
     Each path is a safetensors file, or the index of a model in shards. The result is the mean with
     `weights`, by default equal ones, or that of a joint `operator`; some operators also need the
     `base`, the model from which all were fine-tuned. Models of a weight above 0 must have the same
-    tensor names, ties, shapes and dtypes. Only their low-rank layers may differ: `rank` is that of
-    the merged ones. `same` has "base" or "scale" if the adapters agree in that although their files
-    do not show it. Raises ModelError, and then leaves `out` as it was.
+    tensor names, ties, shapes, dtypes and settings. Only their low-rank layers may differ: `rank`
+    is that of the merged ones. `same` has "base", "scale" or "config" if the models agree in that
+    although their files do not show it. Raises ModelError, and then leaves `out` as it was.
     """
     all_weights = [1.0] * len(paths) if weights is None else list(weights)
     check_weights(all_weights, len(paths))
@@ -127,7 +127,9 @@ def merge_models(
         models = [MergeInput(path, open_tensors(path, stack)) for path in used]
         align_names(models)
         start = models.pop() if base is not None else None
-        warnings = align_labels_and_tokens(models)
+        uses_base = isinstance(operator, Joint) and operator.based
+        compared = [*models, start] if start and uses_base else models
+        warnings = align_meanings(compared, "config" in same)
         merged: dict[str, Tensor] = {}
         ties = models[0].ties
         metadata = models[0].metadata

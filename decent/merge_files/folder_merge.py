@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from decent.errors import ModelError
+from decent.files.outputs import check_folder
 from decent.files.run_folder import RunFolder
 from decent.merge_files.file_merge import MergedFile
-from decent.merge_files.meanings import compare_settings
+from decent.merge_files.meanings import check_same_module
 from decent.merge_files.merge_inputs import (
     WEIGHTS,
     copy_companion_files,
@@ -39,12 +40,17 @@ def model_file(path: Path) -> Path:
 
 
 def merge_folders(
-    models: Sequence[Path], out: Path, base: Path | None, merge: MergeFiles
+    models: Sequence[Path],
+    out: Path,
+    base: Path | None,
+    merge: MergeFiles,
+    is_same_config: bool = False,
 ) -> MergedFolder:
     """Merge `models`, of which the first is a folder, into the new or empty folder `out`.
 
     Raises ModelError, and then leaves nothing in `out`.
     """
+    check_folder(out)  # all that is in it may be deleted below
     first = models[0]
     modules = _listed_modules(first)
     done = MergedFolder({}, [], [])
@@ -57,10 +63,8 @@ def merge_folders(
                 start = base and model_file(base / module)
                 target = out / module / file_name(files[0])
                 done.files[target] = merge(files, target, start)
-            else:
-                for other in folders[1:]:
-                    for settings in folders[0].glob("*config.json"):
-                        done.warnings.extend(compare_settings(settings, other / settings.name))
+            elif not is_same_config:
+                check_same_module(folders)
             (out / module).mkdir(parents=True, exist_ok=True)
             copied = copy_companion_files(folders[0], out / module)
             done.copied.extend(Path(module, name).as_posix() for name in copied)

@@ -1,4 +1,4 @@
-"""Check that the models to merge have the same labels and vocabulary, and align their order.
+"""Check that the models to merge have the same settings, labels and vocabulary.
 
 The rows of a classifier belong to the labels in `config.json`, and those of embeddings to the
 tokens of the tokenizer. If only their order differs, the rows get the order of the first model.
@@ -6,12 +6,14 @@ tokens of the tokenizer. If only their order differs, the rows get the order of 
 
 import json
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from decent.errors import ModelError
 from decent.merge_files.merge_inputs import MODELS, MergeInput
+from decent.merge_files.settings import REMEDY, check_same_settings
 from decent.model.row_names import UNNAMED, label_names
 
 Rows = dict[str, int]
@@ -22,40 +24,40 @@ EMBEDDING = re.compile(
     r"predictions\.(decoder|bias)|vocab_projector|final_logits_bias|^output\."
 )
 NOT_TOKENS = re.compile(r"position|token_type|[nN]orm|dense|lora_A|lora_embedding_B")
-NO_MEANING = re.compile(r"^_|version$|dtype$|^use_cache$|^id2label$|^label2id$")
-"""keys of a configuration that may differ"""
 
 
-def align_labels_and_tokens(models: Sequence[MergeInput]) -> list[str]:
+def align_meanings(models: Sequence[MergeInput], is_same_config: bool) -> list[str]:
     """Reorder classifier and embedding rows to match the first model, and return warnings.
 
-    Raises ModelError if they have different labels or tokens.
+    Raises ModelError if they have different labels or tokens, or different settings without
+    `is_same_config`.
     """
-    first, *others = models
     warnings: list[str] = []
-    for other in others:
-        warnings += _align_labels(first, other)
-        warnings += _align_tokens(first, other)
-        warnings += compare_settings(
-            _companion_file(first, "config.json"), _companion_file(other, "config.json")
-        )
+    described = [model for model in models if _is_described_by_folder(model.path)]
+    labelled = [model for model in described if _class_label_rows(model.path.parent)]
+    for other in labelled[1:]:
+        warnings += _align_labels(labelled[0], other)
+    tokenised = [(model, rows) for model in described if (rows := _vocabulary(model.path.parent))]
+    for other, rows in tokenised[1:]:
+        _align_tokens(*tokenised[0], other, rows, is_same_config)
+    if not is_same_config:
+        check_same_settings([model.path.parent for model in described])
     return warnings
 
 
-def compare_settings(first: Path | None, other: Path | None) -> Iterator[str]:
-    """Yield a warning if two models' JSON configurations differ in keys that affect the output."""
-    ours = _read_json_object(first)
-    theirs = _read_json_object(other)
-    keys = [key for key in ours if theirs.get(key, ours[key]) != ours[key]]
-    keys = [key for key in keys if not NO_MEANING.search(key)]
-    if keys:
-        yield f"{first} and {other} differ in {', '.join(keys)}; the result has those of the first"
+def check_same_module(folders: Sequence[Path]) -> None:
+    """Raise ModelError if modules without weights, such as tokenizers or schedulers, differ."""
+    check_same_settings(folders)
+    first = _vocabulary(folders[0])
+    for other in folders[1:]:
+        if first and _vocabulary(other) not in (first, {}):
+            raise ModelError(f"{folders[0]} and {other} have different vocabularies", remedy=REMEDY)
 
 
 def _align_labels(first: MergeInput, other: MergeInput) -> Iterator[str]:
-    ours = _class_label_rows(first)
-    theirs = _class_label_rows(other)
-    if not (ours and theirs) or ours == theirs:
+    ours = _class_label_rows(first.path.parent)
+    theirs = _class_label_rows(other.path.parent)
+    if ours == theirs:
         return
     heads = [
         name
@@ -80,19 +82,18 @@ def _align_labels(first: MergeInput, other: MergeInput) -> Iterator[str]:
             other.reorder(name, 0, _row_permutation(ours, theirs, len(theirs)))
 
 
-def _align_tokens(first: MergeInput, other: MergeInput) -> Iterator[str]:
-    ours = _read_vocabulary(first)
-    theirs = _read_vocabulary(other)
-    if not (ours and theirs) or ours == theirs:
+def _align_tokens(
+    first: MergeInput, ours: Rows, other: MergeInput, theirs: Rows, is_same_config: bool
+) -> None:
+    if ours == theirs:
         return
     embeddings = [*_embeddings(other, max(theirs.values()) + 1)]
     has_rows = embeddings or any(_embeddings(first, max(ours.values()) + 1))
     has_new_tokens = any("trainable_tokens" in name for name in other.names)
     if not (has_rows or has_new_tokens):
-        yield (
-            f"{first.path.parent} and {other.path.parent} have different vocabularies; the "
-            "result has that of the first"
-        )
+        if not is_same_config:
+            message = f"{first.path.parent} and {other.path.parent} have different vocabularies"
+            raise ModelError(message, remedy=REMEDY)
     elif ours.keys() != theirs.keys() or has_new_tokens:
         raise _row_mismatch_error("token", first, ours, other, theirs)
     else:
@@ -131,40 +132,40 @@ def _row_mismatch_error(
     )
 
 
-def _class_label_rows(model: MergeInput) -> Rows:
-    labels = _read_json_object(_companion_file(model, "config.json")).get("id2label") or {}
-    with ModelError.about(f"id2label of {model.path.parent}"):
-        rows = {label: row for row, label in label_names(labels).items()}
-    return rows if len(rows) == len(labels) else {}  # equal names cannot be told apart
+def _class_label_rows(folder: Path) -> Rows:
+    """Return the labels in a folder's config.json. One that occurs twice is bound to its row."""
+    with ModelError.about(f"id2label of {folder}"):
+        labels = label_names(_read_json_object(folder / "config.json").get("id2label"))
+    counts = Counter(labels.values())
+    return {name if counts[name] == 1 else f"{name} ({row})": row for row, name in labels.items()}
 
 
-def _read_vocabulary(model: MergeInput) -> Rows:
-    """Return the vocabulary of the tokenizer next to a model; empty if there is none."""
-    tokenizer = _read_json_object(_companion_file(model, "tokenizer.json"))
-    with ModelError.about(f"the tokenizer in {model.path.parent}"):
-        vocabulary = tokenizer.get("model", {}).get("vocab") or _read_json_object(
-            _companion_file(model, "vocab.json")
-        )
+def _vocabulary(folder: Path) -> Rows:
+    """Return the vocabulary of the tokenizer in `folder`; empty if there is none."""
+    tokenizer = _read_json_object(folder / "tokenizer.json")
+    with ModelError.about(f"the tokenizer in {folder}"):
+        own = tokenizer.get("model", {}).get("vocab")
+        vocabulary = own or _read_json_object(folder / "vocab.json")
         if not isinstance(vocabulary, Mapping):  # pairs of a token and its score
             vocabulary = {token: row for row, (token, _) in enumerate(vocabulary)}
+        if not vocabulary and (folder / "vocab.txt").is_file():
+            with (folder / "vocab.txt").open(encoding="utf-8") as lines:
+                vocabulary = {line.removesuffix("\n"): row for row, line in enumerate(lines)}
         added = {each["content"]: each["id"] for each in tokenizer.get("added_tokens", ())}
-        rows = {
-            **vocabulary,
-            **_read_json_object(_companion_file(model, "added_tokens.json")),
-            **added,
-        }
+        rows = {**vocabulary, **_read_json_object(folder / "added_tokens.json"), **added}
         return {token: row for token, row in rows.items() if isinstance(row, int)}
 
 
-def _companion_file(model: MergeInput, name: str) -> Path | None:
-    """Return the path of file `name` next to `model`; None if the model's file name is custom."""
-    return model.path.parent / name if model.path.name.partition(".")[0] in MODELS else None
+def _is_described_by_folder(model: Path) -> bool:
+    """Tell whether the files next to `model` describe it: a library has written it, or them."""
+    keys = _read_json_object(model.with_name("config.json")).keys()
+    return model.name.partition(".")[0] in MODELS or bool(keys & {"model_type", "_class_name"})
 
 
-def _read_json_object(path: Path | None) -> dict[str, Any]:
+def _read_json_object(path: Path) -> dict[str, Any]:
     """Read a JSON object from a file; {} if it is missing or invalid."""
     try:
-        content = None if path is None else json.loads(path.read_bytes())
+        content = json.loads(path.read_bytes())
     except OSError, ValueError:
         return {}
     return content if isinstance(content, dict) else {}

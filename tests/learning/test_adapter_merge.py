@@ -282,6 +282,7 @@ UNSUPPORTED: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "another task": ({"task_type": "CAUSAL_LM"}, {"task_type": "SEQ_CLS"}),
     "another type": ({"peft_type": "IA3"}, {}),
     "other tokens": ({"trainable_token_indices": [1]}, {"trainable_token_indices": [2]}),
+    "a setting that decent does not know": ({"use_new_variant": True}, {}),
     "another rank than in the configuration": ({"r": 3}, {}),
     "an invalid rank": ({"r": "two"}, {}),
     "rank 0": ({"r": 0}, {}),

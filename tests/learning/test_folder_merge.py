@@ -102,13 +102,14 @@ def test_added_tokens_in_another_order_are_matched(kind: str, head: str) -> None
     assert_same_model(expected)
 
 
-def test_other_added_tokens_are_refused_and_other_settings_named() -> None:
+def test_other_added_tokens_and_other_settings_are_refused() -> None:
     for name, token in (("one", "<x>"), ("two", "<y>")):
         make("llama", "CausalLM", rms_norm_eps=1e-5 * ord(token[1])).save_pretrained(name)
         save_tokenizer(name, [token])
     assert "row 6 is the token '<x>' in one, but not in two" in merge().output
     save_tokenizer("two", ["<x>"])
     assert "differ in rms_norm_eps" in merge().output
+    assert not Path("both").exists()
 
 
 def test_a_pipeline_of_diffusers_is_merged_module_by_module() -> None:

@@ -103,7 +103,7 @@ def test_folders_of_other_libraries_are_merged(tmp_path: Path) -> None:
     """One whole, one in two shards: a folder comes out that holds all but the weights of others."""
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
-        (tmp_path / name / "config.json").write_text(f'{{"who": "{name}"}}')
+        (tmp_path / name / "config.json").write_text(f'{{"_name_or_path": "{name}"}}')
     one, two = {"x": torch.ones(2)}, {"y": torch.zeros(3)}
     save_file(one | two, tmp_path / "a/model.safetensors")
     (tmp_path / "a/pytorch_model.bin").write_bytes(b"old")
