@@ -16,7 +16,9 @@ import numpy as np
 import pytest
 import torch
 from cli.conftest import COMMAND, decent
+from click.testing import CliRunner
 
+from decent.cli import main
 from decent.experts import open_pipeline, sample
 from decent.experts.folder import manifest, staging, store
 from decent.experts.remote import connect, server
@@ -66,6 +68,11 @@ def forget_data() -> None:
 def finished(folder: Path = ENSEMBLE) -> dict[str, bytes | None]:
     """The content of an ensemble, without the work of an interrupted command."""
     return {name: data for name, data in contents(folder).items() if staging.CHANGE not in name}
+
+
+def digest_of(k: int, folder: Path = ENSEMBLE) -> str:
+    """The digest of an expert, as `show` prints it."""
+    return store.record(folder / f"expert_{k}").digest[:12]
 
 
 def test_an_expert_is_added_without_the_old_data() -> None:
@@ -148,16 +155,72 @@ def test_experts_are_removed_down_to_the_last() -> None:
     succeeds("add", ENSEMBLE, "bags")
     dog, bags = (contents(ENSEMBLE / f"expert_{k}") for k in (1, 2))
     (ENSEMBLE / "expert_0" / store.WEIGHTS).write_bytes(b"damaged")
-    succeeds("remove", ENSEMBLE, "0")
+    succeeds("remove", ENSEMBLE, "0", "--yes")
     assert [contents(each) for each in sorted(ENSEMBLE.glob("expert_*"))] == [dog, bags]
     assert open_pipeline(ENSEMBLE).labels == {"dog": 1, "bags": 2}
     held_out = manifest.read(ENSEMBLE).tensors["held_out"][20:].sum() + 4
     assert f"{held_out} held-out samples" in succeeds("evaluate", ENSEMBLE)
-    succeeds("remove", ENSEMBLE, "1")
+    succeeds("remove", ENSEMBLE, "1", "--yes")
     assert not (ENSEMBLE / "added").exists()
     succeeds("sample", ENSEMBLE, "--label", "dog")
-    assert "last expert" in decent("experts", "remove", ENSEMBLE, "0").stderr
+    assert "last expert" in decent("experts", "remove", ENSEMBLE, digest_of(0)).stderr
     succeeds("add", ENSEMBLE, "bags")
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "needs_yes"),
+    [(20, 0, True), (285, 1, True), (16, 4, True), (15, 5, False), (0, 20, False)],
+)
+def test_the_expert_with_nearly_all_of_a_class_needs_a_yes(
+    own: int, other: int, needs_yes: bool
+) -> None:
+    divided = manifest.read(ENSEMBLE)
+    facts = {name: getattr(divided, name) for name in manifest.ManifestFile.__struct_fields__}
+    manifest.write(ENSEMBLE, facts | {"label_counts": [[own, 5], [other, 15]]}, divided.tensors)
+    done = decent("experts", "remove", ENSEMBLE, "0")
+    assert done.exit_code == 2 * needs_yes
+    assert "dog (25%)" in done.stderr
+    assert ("cat (100%)" in done.stderr) == (other == 0)
+    assert manifest.read(ENSEMBLE).experts == 1 + needs_yes
+
+
+@pytest.mark.parametrize(("answer", "left"), [("y\n", 1), ("n\n", 2), ("\n", 2), ("", 2)])
+def test_a_terminal_is_asked(answer: str, left: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("decent.inputs.keyboard.can_ask", lambda: True)
+    done = CliRunner().invoke(main, ["experts", "remove", "ens", "0"], input=answer)
+    assert "'cat'. Remove expert 0?" in done.stderr
+    assert manifest.read(ENSEMBLE).experts == left
+    assert not (ENSEMBLE / staging.CHANGE).exists()
+
+
+def test_the_classes_are_named_also_if_the_experts_get_no_labels() -> None:
+    other = trained(Path("other"), Path("pets"), "data.conditional=false")
+    both = "expert 0 holds the classes cat (100%) expert 1 holds the classes dog (100%)"
+    assert both in succeeds("show", other)
+    assert "expert 0 holds the classes cat" in succeeds("remove", other, "0")
+    assert "expert 0 holds the classes dog" in succeeds("show", other)
+    succeeds("sample", other, "-n", "2")
+
+
+def test_removed_experts_are_kept_and_come_back_as_the_message_says() -> None:
+    succeeds("add", ENSEMBLE, "bags")
+    before = [contents(each) for each in sorted(ENSEMBLE.glob("expert_*"))]
+    said = [succeeds("remove", ENSEMBLE, which, "-y") for which in ("2", digest_of(0))]
+    for each in reversed(said):
+        succeeds("add", ENSEMBLE, each.partition("decent experts add ens ")[2].split()[0])
+    after = [contents(each) for each in sorted(ENSEMBLE.glob("expert_*"))]
+    assert after == [before[1], before[0], before[2]]
+    assert open_pipeline(ENSEMBLE).labels == {"cat": 0, "dog": 1, "bags": 2}
+
+
+@pytest.mark.parametrize("between", ["show ens", "add ens bags", "remove ens 1 -y"])
+@pytest.mark.parametrize("by_digest", [False, True])
+def test_a_repeated_removal_removes_no_second_expert(between: str, by_digest: bool) -> None:
+    shutil.copytree("theirs", ENSEMBLE, dirs_exist_ok=True)
+    line = f"remove ens {digest_of(0) if by_digest else 0} --yes"
+    succeeds(*line.split())
+    succeeds(*between.split())
+    check_refused(line, "has no expert" if by_digest else f"give its digest {digest_of(0)}")
 
 
 @pytest.mark.parametrize(
@@ -190,8 +253,8 @@ def test_grey_pictures_join_arrays_with_one_channel() -> None:
 def test_a_changed_ensemble_is_exported(monkeypatch: pytest.MonkeyPatch) -> None:
     diffusers = pytest.importorskip("diffusers")
     monkeypatch.setattr("diffusers.utils.dynamic_modules_utils.HF_MODULES_CACHE", os.getcwd())
-    for change in (("add", "bags"), ("add", EXPERT), ("remove", "0")):
-        succeeds(change[0], ENSEMBLE, change[1])
+    for change in (("add", "bags"), ("add", EXPERT), ("remove", "0", "--yes")):
+        succeeds(change[0], ENSEMBLE, *change[1:])
     succeeds("export", ENSEMBLE, "-o", "out")
     exported = diffusers.DiffusionPipeline.from_pretrained("out", trust_remote_code=True)
     noise, labels = torch.randn(3, 4), [1, 2, 3]
@@ -252,9 +315,13 @@ BAD: list[tuple[str, Callable[[], object] | None, str]] = [
     ("add ens own/expert_0", other_ensemble(START, "data.options.size=6"), "another latent space"),
     ("remove nowhere 0", None, "not the folder of an ensemble"),
     ("remove ens 2", None, "no expert 2"),
-    ("remove ens 0", lambda: succeeds("remove", "ens", "0"), "last expert"),
+    ("remove ens ../pets", None, "no expert ../pets"),
+    ("remove ens 0", None, "few or no samples of 'cat'. To remove expert 0 anyway, add --yes"),
+    ("remove ens 0 -y", lambda: succeeds("remove", "ens", "1", "-y"), "last expert"),
+    ("remove ens 0 -y", lambda: succeeds("remove", "ens", "0", "-y"), "removed already"),
     ("remove ens 0", damage(f"ens/expert_1/{store.WEIGHTS}"), "digest"),
     ("remove ens 0", interrupt("expert_0"), "expert_0 is not finished"),
+    ("sample ens -o ens/manifest.png", None, "would also replace ens/manifest.json"),
     ("train ens --expert 2", None, "decent experts add"),
     ("combine theirs/expert_2 -o ens", None, "decent experts add"),
     ("combine ens theirs -o both", None, "decent experts add"),
@@ -318,8 +385,8 @@ def test_a_repeated_run_keeps_the_change(monkeypatch: pytest.MonkeyPatch) -> Non
 # interruptions
 
 
-@pytest.mark.parametrize("line", ["add ens bags", f"add ens {EXPERT}", "remove ens 0"])
-@pytest.mark.long(unless=["remove ens 0"])
+@pytest.mark.parametrize("line", ["add ens bags", f"add ens {EXPERT}", "remove ens 0 -y"])
+@pytest.mark.long(unless=["remove ens 0 -y"])
 def test_a_kill_at_any_rename_leaves_the_old_ensemble_or_the_new(
     line: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -335,7 +402,7 @@ def test_a_kill_at_any_rename_leaves_the_old_ensemble_or_the_new(
         return {
             name: data
             for name, data in finished().items()
-            if "expert_" in name[:7] and store.CONFIG not in name
+            if name.startswith(("expert_", staging.REMOVED)) and store.CONFIG not in name
         }
 
     old = finished()
@@ -343,7 +410,7 @@ def test_a_kill_at_any_rename_leaves_the_old_ensemble_or_the_new(
     succeeds(*line.split())
     new, members = experts(), manifest.read(ENSEMBLE).members
     monkeypatch.setattr(files, "replace", replace_or_die)
-    for last in count():  # noqa: B007 (replace_or_die reads it)
+    for last in count():
         shutil.rmtree(ENSEMBLE)
         shutil.copytree("before", ENSEMBLE)
         renames: Iterator[int] = count()
@@ -353,8 +420,10 @@ def test_a_kill_at_any_rename_leaves_the_old_ensemble_or_the_new(
         except Killed:
             is_decided = (ENSEMBLE / staging.READY).exists()
         assert is_decided or finished() == old
+        if last % 2:
+            succeeds("show", ENSEMBLE)  # which finishes a change that is decided
         done = decent("experts", *line.split())
-        assert ("has now been finished" in done.stderr) == is_decided == bool(done.exit_code)
+        assert ("already" in done.stderr) == is_decided == bool(done.exit_code)
         assert (experts(), open_pipeline(ENSEMBLE).manifest.members) == (new, members)
         assert not (ENSEMBLE / staging.CHANGE).exists()
     assert last > 5

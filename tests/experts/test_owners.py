@@ -306,6 +306,25 @@ def test_pictures_and_models_may_be_grey(channels: int, mode: str) -> None:
     assert Image.open(next(Path("drawn").glob("*.png"))).size == (16, 16)
 
 
+def test_removed_and_replaced_experts_are_kept(saved: Saved) -> None:
+    def combine(added: list[str], removed: list[str]) -> None:
+        for name in added:
+            base = BasePipeline(saved("ddpm"))
+            adapters.add_new_adapter(base, 2)
+            adapters.save_trained_adapter(base, Path(name), adapters.ExpertCard(base.name))
+            written.add((name, Path(name, adapters.WEIGHTS).read_bytes()))
+        base = BasePipeline(saved("ddpm"))
+        ensemble.combine_experts(Path("all"), base, [*map(Path, added)], removed, QUICK)
+
+    written: set[tuple[str, bytes]] = set()
+    combine(["anna"], [])
+    combine(["anna"], [])
+    combine(["ben"], ["anna"])
+    found = [*Path("all").rglob(adapters.WEIGHTS)]
+    assert {(file.parent.name, file.read_bytes()) for file in found} == written
+    assert len(found) == len(written) == 3
+
+
 @pytest.mark.long
 def test_an_interrupted_combine_leaves_the_old_ensemble_or_the_new_one(saved: Saved) -> None:
     def write_expert(name: str, pictures: int) -> Path:
@@ -564,6 +583,8 @@ def test_an_expert_of_another_base_is_refused_by_name(saved: Saved) -> None:
     merged = CliRunner().invoke(main, ["merge", "anna", "ben", "-o", "all"])
     assert "ben was trained on" in merged.output
     assert not Path("all").exists()
+    weights = [f"{name}/{adapters.WEIGHTS}" for name in ("anna", "ben")]
+    assert "ben was trained on" in CliRunner().invoke(main, ["merge", *weights, "-o", "x"]).output
     assert CliRunner().invoke(main, ["merge", "anna", "anna", "-o", "twice"]).exit_code == 0
     assert adapters.read_card(Path("twice")).pictures == 8
     shutil.move("other", "moved")

@@ -70,7 +70,7 @@ def test_it_grows_and_shrinks(
     folder = stored(release, name)
     second = contents(folder / "expert_1")
     succeeds("add", folder, pictures(Path("noise"), 100, channels=1))
-    succeeds("remove", folder, "0")
+    succeeds("remove", folder, "0", "--yes")
     assert contents(folder / "expert_0") == second
     succeeds("sample", folder, *DRAWN[name])
     succeeds("evaluate", folder, "-n", "20")

@@ -6,6 +6,7 @@ import math
 import os
 import signal
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
 
 ENOUGH_VARIANCE = 0.85
 """share of the data's variance below which a latent space is called too small"""
+NEARLY_ALL = 0.8
+"""share of a class's samples from which the other experts cannot replace the one that holds it"""
 
 SETTINGS = options.settings_such_as("expert.steps=500 or partition.experts=4")
 
@@ -113,7 +116,7 @@ def _report_kept_variance(folder: Path, settings: Settings, tell: Callable[..., 
 @click.argument("folder", type=FILE, metavar="DIR")
 @options.as_json
 def show(folder: Path, as_json: bool) -> None:
-    """Show the clusters of the ensemble in DIR, and which experts and router are trained."""
+    """Show the experts of the ensemble in DIR, their shares of each class, and what is trained."""
     from decent.experts.folder import manifest as reading
     from decent.experts.model import records
     from decent.experts.output import tables
@@ -123,6 +126,9 @@ def show(folder: Path, as_json: bool) -> None:
     needed = [*map(records.expert_name, range(manifest.experts)), records.ROUTER]
     entries = network_statistics(dict.fromkeys([*needed, *trained]), trained)
     _print_report(manifest.summary() | {"modules": entries}, as_json, tables.ensemble)
+    for k in range(manifest.experts):
+        if not as_json and (shares := manifest.class_shares(k)):
+            click.echo(tables.describe_classes(k, shares))
 
 
 def network_statistics(
@@ -356,14 +362,34 @@ def add(folder: Path, source: str, settings: tuple[str, ...], device: str) -> No
 
 @experts.command(short_help="Remove an expert from a trained ensemble.")
 @click.argument("folder", type=FILE, metavar="DIR")
-@click.argument("number", type=click.IntRange(min=0), metavar="K")
+@click.argument("which", metavar="K | DIGEST")
+@click.option("-y", "--yes", is_flag=True, help="Remove it even if a class depends on it.")
 @options.option_group(options.device, options.trusted_code)
-def remove(folder: Path, number: int, device: str) -> None:
-    """Delete expert K, and train the router again. The experts after K move up by one number."""
+def remove(folder: Path, which: str, yes: bool, device: str) -> None:
+    """Move expert K to DIR/removed, and train the router again. The experts after K move up by one
+    number. Each number works only once, so that a repeated command removes no second expert. After
+    that, give the DIGEST that `show` prints."""
     import_torch()
+    from decent.errors import ConfigError
     from decent.experts.launch import changes
+    from decent.experts.model.settings import read_settings
+    from decent.experts.output import tables
+    from decent.inputs.keyboard import can_ask
 
-    changes.remove(folder, number, partial(_train_networks, device=device))
+    def confirm(k: int, shares: dict[str, float]) -> None:
+        if shares:
+            click.echo(tables.describe_classes(k, shares), err=True)
+        lost = ", ".join(repr(name) for name, share in shares.items() if share >= NEARLY_ALL)
+        if yes or not lost or not read_settings(folder).data.conditional:
+            return
+        message = f"the other experts of {folder} have few or no samples of {lost}"
+        with suppress(click.Abort):  # Ctrl-C
+            if can_ask() and click.confirm(f"{message}. Remove expert {k}?", err=True):
+                return
+        raise ConfigError(message, remedy=f"to remove expert {k} anyway, add --yes")
+
+    kept = changes.remove(folder, which, partial(_train_networks, device=device), confirm)
+    click.echo(f"expert {which} is removed. To take it back: decent experts add {folder} {kept}\n")
     click.get_current_context().invoke(show, folder=folder)
 
 

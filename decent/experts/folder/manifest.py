@@ -129,6 +129,12 @@ class Manifest(ManifestFile, frozen=True, kw_only=True):
         """The names of the classes, or their numbers if they have no names."""
         return self.names or tuple(map(str, range(self.classes)))
 
+    def class_shares(self, k: int) -> dict[str, float]:
+        """Return the share of each class's samples that expert `k` holds, the largest first."""
+        columns = zip(self.class_names, zip(*self.label_counts, strict=True), strict=False)
+        shares = {name: counts[k] / sum(counts) for name, counts in columns if counts[k]}
+        return dict(sorted(shares.items(), key=lambda each: -each[1]))
+
     def own_labels(self, k: int) -> list[int]:
         """Return expert k's label for each class, or −1; empty if it needs no translation."""
         own = tuple(self.members[k].labels) if k < len(self.members) else ()

@@ -13,16 +13,16 @@ from decent.system import files
 
 CHANGE = ".change"
 READY = f"{CHANGE}/ready"
+REMOVED = "removed"
+"""the folder in which an ensemble keeps the experts that have left it"""
 
 
-def finish_change(folder: Path) -> bool:
-    """Move the files of a finished change into the ensemble. Return whether there was one."""
-    if not (folder / READY).is_dir():
-        return False
-    with folder_lock(folder, wait=True):
-        move_files(folder, READY)
-        shutil.rmtree(folder / CHANGE, ignore_errors=True)
-    return True
+def finish_change(folder: Path) -> None:
+    """Move the files of a finished change, if there is one, into the ensemble."""
+    if (folder / READY).is_dir():
+        with folder_lock(folder, wait=True):
+            move_files(folder, READY)
+            shutil.rmtree(folder / CHANGE, ignore_errors=True)
 
 
 def move_files(folder: Path, source: str, target: str = "", last: str = "") -> None:

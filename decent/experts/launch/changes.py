@@ -3,6 +3,9 @@
 New data become an ensemble of one expert, in the latent space of the old one. That expert then
 joins like one that someone else has trained. The changed ensemble is put together from links, and
 gets a new router from its experts' samples, before anything is replaced (`staging`).
+
+A removal renumbers the later experts. It also leaves the expert in removed/K, in the same change.
+So if that folder exists, the number K may be meant for an expert that is gone, and is refused.
 """
 
 import shutil
@@ -30,6 +33,7 @@ from decent.experts.model.records import (
     WEIGHTS,
     expert_name,
     read_record,
+    trained_networks,
 )
 from decent.experts.owners.ensemble import is_owners_folder
 from decent.files import digests
@@ -39,6 +43,8 @@ from decent.system import files
 
 Train = Callable[[Path, Sequence[str]], object]
 Progress = Callable[[], AbstractContextManager[decoding.Tell]]
+Confirm = Callable[[int, dict[str, float]], object]
+"""gets an expert's number and its shares of the classes, and raises if it is to stay"""
 Experts = dict[Path, manifest.ExpertRecord]
 SETTABLE = ("expert.", "router.", "data.options.")
 
@@ -65,21 +71,51 @@ def add(folder: Path, source: str, keys: Sequence[str], train: Train, progress: 
         _replace_experts(folder, work, experts | {path: member}, settings, train)
 
 
-def remove(folder: Path, number: int, train: Train) -> None:
-    """Remove the expert `number`, whose weights may be damaged or missing."""
-    with _changing(folder, [], without=expert_name(number)) as (work, experts):
-        manifest.read(folder).indices(number)  # raises if there is no such expert
-        if not experts:
-            raise ConfigError(f"that is the last expert of {folder}", remedy="add another first")
-        _replace_experts(folder, work, experts, reading.read_settings(folder), train)
+def remove(folder: Path, which: str, train: Train, confirm: Confirm) -> Path:
+    """Remove the expert with the number or digest `which`, and return where its files are kept.
+
+    Its weights may be damaged or missing.
+    """
+    manifest.read(folder)  # raises if there is no ensemble
+    with folder_lock(folder):
+        number = _find_expert(folder, which)
+        name = expert_name(number)
+        kept = Path(staging.REMOVED, which)
+        with _changing(folder, [which], without=name) as (work, experts):
+            if not experts:
+                message = f"that is the last expert of {folder}"
+                raise ConfigError(message, remedy="add another first")
+            confirm(number, manifest.read(folder).class_shares(number))
+            new = work / "ensemble"
+            _link(folder / staging.REMOVED, new / staging.REMOVED, which)
+            # with all that `add` needs to take it back
+            for each in (name, LATENT, PRETRAINED, manifest.FILE, manifest.ARRAYS, reading.FILE):
+                _link(folder / each, new / kept / each)
+            _replace_experts(folder, work, experts, reading.read_settings(folder), train)
+    return folder / kept / name
+
+
+def _find_expert(folder: Path, which: str) -> int:
+    """Return the number of the expert `which`. Raises ConfigError if that may be a repetition."""
+    divided = manifest.read(folder)
+    records = trained_networks(folder, divided.experts)
+    for k in range(divided.experts):
+        record = divided.members[k] if divided.members else records.get(expert_name(k))
+        digest = record.digest[:12] if record else ""
+        if which == str(k) and (folder / staging.REMOVED / which).exists():
+            raise ConfigError(
+                f"expert {k} of {folder} was removed already, and another has its number now",
+                remedy=f"to remove that one too, give its digest {digest} in place of {k}",
+            )
+        if which and which in (str(k), digest):
+            return k
+    message = f"{folder} has no expert {which}"
+    raise ConfigError(message, remedy="give a number or a digest that `decent experts show` prints")
 
 
 @contextmanager
 def _changing(folder: Path, key: list[str], without: str = "") -> Iterator[tuple[Path, Experts]]:
     """Lock and check the ensemble. Yield a folder for the change `key`, and the experts to keep."""
-    if staging.finish_change(folder):  # a repeated removal would hit another expert
-        message = f"an interrupted change of {folder} has now been finished"
-        raise ConfigError(message, remedy="see `decent experts show` before you change it again")
     divided = manifest.read(folder)
     with folder_lock(folder):
         pipeline = store.open_pipeline(folder, lazy=True)
@@ -109,7 +145,7 @@ def _read_expert(path: Path) -> manifest.ExpertRecord:
     k = int(path.name.removeprefix("expert_"))
     if divided.members:
         return divided.members[k]
-    names = divided.class_names if record.classes else ()
+    names = divided.class_names if divided.label_counts else ()
     labels = {name: divided.label_counts[k][c] for c, name in enumerate(names)}
     return manifest.ExpertRecord(record.digest, divided.digest, k, divided.sizes[k], labels)
 
@@ -210,9 +246,8 @@ def _replace_experts(
         added = Path(partition.ADDED, member.data)
         data = path.parent if path.is_relative_to(work) else folder / added
         _link(data, new / added, expert_name(0), LATENT, PRETRAINED, "previews")
-    for name in (LATENT, PRETRAINED):
+    for name in (LATENT, PRETRAINED, manifest.ARRAYS):
         _link(folder / name, new / name)
-    cache.link_or_copy(folder / manifest.ARRAYS, new / manifest.ARRAYS)
     with digests.updating_digest(new / manifest.FILE):
         facts = manifest.read(folder).with_members([*experts.values()])
         write_stored(new / manifest.FILE, msgspec.to_builtins(facts))
@@ -229,9 +264,10 @@ def _replace_experts(
 
 
 def _link(source: Path, target: Path, *ignored: str) -> None:
-    """Copy the folder `source`, if it exists, by links where that is possible."""
+    """Copy the file or folder `source`, if it exists, by links where that is possible."""
     shutil.rmtree(target, ignore_errors=True)
-    for file in source.rglob("*"):
-        if file.is_file() and (inside := file.relative_to(source)).parts[0] not in ignored:
+    for file in (source, *source.rglob("*")):
+        inside = file.relative_to(source)
+        if file.is_file() and not any(map(inside.is_relative_to, ignored)):
             (target / inside).parent.mkdir(parents=True, exist_ok=True)
             cache.link_or_copy(file, target / inside)

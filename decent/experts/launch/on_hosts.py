@@ -23,6 +23,7 @@ from decent.errors import RuntimeFault
 from decent.experts.data import decoding
 from decent.experts.encoding.latent_files import LATENTS, TESTS, VARIED
 from decent.experts.folder.partition import FEATURES, LABELS, open_partition
+from decent.experts.folder.staging import REMOVED
 from decent.experts.launch.agent import ENSEMBLE, HOME, POLL_S
 from decent.experts.launch.common_run import common_run
 from decent.experts.launch.mirror import MESSAGE_BYTES, LocalFiles, mirror, newest_checkpoint
@@ -41,7 +42,7 @@ from decent.transport.versions import OWN
 
 WORK = "training/hosts"
 """has the job's name, and the data for hosts that lack them, until the job is done"""
-NOT_FOR_TRAINING = "training", "previews", "samples.png", FEATURES, decoding.FILE
+NOT_FOR_TRAINING = "training", "previews", "samples.png", REMOVED, FEATURES, decoding.FILE
 USED = f"{WORK}/used"
 """has a file for each host that has files of the job, with the name of their folder"""
 BLOCKED = (

@@ -6,6 +6,7 @@ there are any, and the content of the JSON file in its header.
 
 import json
 import math
+import re
 from collections.abc import Mapping, Sequence
 from io import BytesIO
 from pathlib import Path
@@ -40,8 +41,13 @@ def check(path: Path, shape: Sequence[int]) -> None:
         )
     if path.suffix == ".png":
         grid(torch.zeros(1, *shape))
-    for each in (path, path.with_suffix(".json")):
+    notes = path.with_suffix(".json")
+    for each in (path, notes):
         check_file(each, replace=True)
+    with explaining_write_errors(notes):
+        if notes.is_file() and not re.search(rb'"ensemble":.*"seed":', notes.read_bytes(), re.S):
+            message = f"-o {path} would also replace {notes}, which describes no earlier samples"
+            raise ConfigError(message, remedy="give another file name with -o")
 
 
 def labels(label: str | None, count: int, known: Mapping[str, int]) -> Tensor | None:

@@ -9,6 +9,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from decent.experts.model.records import BASELINES, SINGLE_MODELS
+from decent.files.text_files import make_printable
 from decent.observe.formatting import ABSENT, format_value, make_table
 
 WIDTH = 24
@@ -38,6 +39,14 @@ def render_clusters(manifest: Mapping[str, Any]) -> RenderableType:
     if manifest["held_out"]:
         text += f"; {manifest['held_out']:,} samples held out"
     return Group(table, Text(f"\n{text}"))
+
+
+def describe_classes(k: int, shares: Mapping[str, float], limit: int = 10) -> str:
+    """Say which `shares` of the classes expert `k` holds. Only the first `limit` are named."""
+    parts = [f"{name} ({max(1, int(100 * share))}%)" for name, share in shares.items()]
+    if len(parts) > limit:
+        parts[limit:] = [f"and {len(parts) - limit} more"]
+    return make_printable(f"expert {k} holds the classes {', '.join(parts)}")
 
 
 def ensemble(manifest: Mapping[str, Any]) -> RenderableType:

@@ -3,6 +3,7 @@
     ensemble.json         the base, and the names of the experts
     router.safetensors
     experts/NAME/         a copy of each expert's folder, and the examples that it has drawn
+    removed/DIGEST/NAME/  an expert that was removed or replaced
 
 A change is first written to .new/, with its ensemble.json last. Only then is anything replaced, and
 if that is interrupted, the next reader completes it.
@@ -24,7 +25,7 @@ from safetensors.torch import load_file, save
 
 from decent.errors import ConfigError, ModelError, did_you_mean
 from decent.experts.data.decoding import Tell, ignore_message
-from decent.experts.folder.staging import move_files
+from decent.experts.folder.staging import REMOVED, move_files
 from decent.experts.owners import adapters
 from decent.experts.owners.adapters import CARD, WEIGHTS, ExpertCard
 from decent.experts.owners.base import BasePipeline, PictureSize
@@ -133,12 +134,24 @@ def combine_experts(
         if router is not None:
             write_atomic(new / ROUTER, save(router.state_dict()))
             digest = digests.compute_digest(new / ROUTER)
+        _keep_leaving_experts(folder, experts, tell)
     except BaseException:
         shutil.rmtree(new, ignore_errors=True)
         raise
     write_stored(new / FILE, msgspec.to_builtins(EnsembleIndex(base.name, [*experts], digest)))
     _commit_staged_files(folder)
     return Mixture(base, mixture.names, mixture.shares, router)
+
+
+def _keep_leaving_experts(folder: Path, experts: dict[str, Path], tell: Tell) -> None:
+    """Copy the experts of `folder` whose weights are not among the new `experts` to removed/."""
+    staying = {digests.compute_digest(adapters.find_weights(each)) for each in experts.values()}
+    for name in read_index(folder).experts:
+        file = folder / EXPERTS / name / WEIGHTS
+        if file.is_file() and (digest := digests.compute_digest(file)) not in staying:
+            kept = folder / REMOVED / digest[:12] / name
+            shutil.copytree(file.parent, kept, dirs_exist_ok=True)
+            tell(f"the former expert {name} is kept in {kept}", lasting=True)
 
 
 def _commit_staged_files(folder: Path) -> None:
