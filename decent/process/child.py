@@ -305,10 +305,10 @@ def main(assignment: WorkerAssignment, pipe: Connection) -> None:
     os.environ[IN_WORKER] = str(folder)  # so that `decent.run` refuses to start a run in it
     lock = _redirect_output(RunFolder(folder).worker(assignment["me"]).log)
     here = reports.with_supervisor_pipe(World(**assignment, lock=lock), pipe)
-    if here.n > 1 and not here.config.apart:
-        helper.fork_early(communicator_main.main)
     if here.config.script.is_set and here.is_trial:
         trials.isolate(folder, here.me, len(here.here or range(here.n)), here.config.script.file)
+    if here.n > 1 and not here.config.apart:
+        helper.fork_early(communicator_main.main)
     if here.config.script.is_set and here.ranks == 1:
         here = pass_world_to_children(here, assignment, pipe)
     sys.exit(run(here))

@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterator
 from contextlib import ExitStack, suppress
 from functools import wraps
 from pathlib import Path
+from tempfile import gettempdir
 from typing import Any
 
 from decent.system import FAST_PATHS
@@ -71,7 +72,9 @@ def _cover_all(changes: Path, work: Path, kept: Collection[Path]) -> None:
             stack.callback(os.close, descriptor)
             return f"/proc/self/fd/{descriptor}"
 
-        (changes / current.relative_to("/")).mkdir(parents=True, exist_ok=True)
+        # In a user namespace, an overlay cannot copy the folders of root that lie above these.
+        for folder in current, Path.home().resolve(), Path(gettempdir()).resolve():
+            (changes / folder.relative_to("/")).mkdir(parents=True, exist_ok=True)
         work.mkdir(exist_ok=True)
         os.setxattr(work, "user.decent", b"")  # which an overlay needs in order to delete folders
         own_changes, own_work = Path(held(changes)), Path(held(work))

@@ -1,5 +1,6 @@
 """Run a script without decent and with it. What it does alone is the right answer."""
 
+import ast
 import math
 import os
 import shutil
@@ -8,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import chdir, contextmanager
 from pathlib import Path
+from textwrap import indent
 from typing import Any
 from unittest.mock import patch
 
@@ -69,6 +71,17 @@ class Work:
         return {sum(map(len, parts)) for parts in zip(*last, strict=True)}
 
 
+def guarded(script: str) -> str:
+    """Return a script of which a child process repeats only the imports and definitions."""
+    lines = []
+    for statement in ast.parse(script).body:
+        text = ast.unparse(statement)
+        if not isinstance(statement, ast.Import | ast.ImportFrom | ast.ClassDef | ast.FunctionDef):
+            text = "if __name__ == '__main__':\n" + indent(text, "    ")
+        lines.append(text)
+    return "\n".join(lines)
+
+
 class Comparison:
     """A `script` in a `project`, with a folder for its run alone and one for that with workers.
 
@@ -80,7 +93,8 @@ class Comparison:
         self.alone = Work(project.folder / "alone")
         self.together = Work(project.folder / "together")
         self.margin = MARGIN
-        self._script = script
+        has_processes = "toy.IN_PROCESS" in script or "'processes'" in script
+        self._script = guarded(script) if has_processes else script
         self._python = python
         shutil.copy(TOY, project.folder)
 

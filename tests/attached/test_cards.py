@@ -290,7 +290,8 @@ def test_a_process_group_needs_no_store_that_windows_lacks(project: Project) -> 
 
 
 def test_loader_processes_that_start_slowly_start_once(project: Project) -> None:
-    slow = "loader.worker_init_fn = lambda _: (toy.note(started=1), toy.time.sleep(2))\nstep = 0"
+    slow = "def start(_): toy.note(started=1), toy.time.sleep(2)\n"
+    slow += "loader.worker_init_fn = start\nstep = 0"
     script = changed(
         Habits(sampler="processes", limit=9).script(),
         "step = 0",

@@ -35,7 +35,7 @@ class Endless(toy.data.DataLoader):
         order = torch.Generator().manual_seed(3)
         epochs = (torch.randperm(120, generator=order).view(-1, 8) for _ in itertools.count())
         batches = (each.tolist() for epoch in epochs for each in epoch)
-        super().__init__(toy.rows(), batch_sampler=batches, **toy.FORKED)
+        super().__init__(toy.rows(), batch_sampler=batches, **toy.IN_PROCESS)
         self.batches = self._get_iterator()
     def __len__(self):
         return 15
@@ -147,7 +147,7 @@ DataLoader = toy.data.DataLoader
 for loader in (
     DataLoader(rows, 8, True),
     DataLoader(rows, batch_sampler=Buckets(torch.arange(48).view(6, 8).tolist())),
-    DataLoader(Augmented(rows), 8, True, worker_init_fn=numpy.random.seed, **toy.FORKED),
+    DataLoader(Augmented(rows), 8, True, worker_init_fn=numpy.random.seed, **toy.IN_PROCESS),
     [toy.data.default_collate(rows)] * 2,
 ):
     model = torch.nn.Linear(4, 1)

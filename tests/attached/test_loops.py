@@ -62,7 +62,7 @@ DIVIDED = {
     "processes that load": Habits(sampler="processes").script(),
     "a stream": Habits(sampler="stream").script(),
     "a stream with a process that loads": changed(
-        PLAIN, "toy.loader('shuffled', 8)", "toy.data.DataLoader(toy.Stream(), 8, **toy.FORKED)"
+        PLAIN, "toy.loader('shuffled', 8)", "toy.data.DataLoader(toy.Stream(), 8, **toy.IN_PROCESS)"
     ),
     "a loss that is a sum": changed(
         Habits(optimizer="SGD(model.parameters(), lr=0.003)").script(),

@@ -75,7 +75,7 @@ class Stream(toy.Stream):
 OTHER_ORDER = {
     "a sampler": ("", "toy.rows(), 8, True, generator=torch.Generator().manual_seed(toy.ME)"),
     "a stream": (STREAM.format(same=0), "Stream(), 8"),
-    "a stream in a process": (STREAM.format(same=0), "Stream(), 8, **toy.FORKED"),
+    "a stream in a process": (STREAM.format(same=0), "Stream(), 8, **toy.IN_PROCESS"),
     "a stream that differs later": (STREAM.format(same=16), "Stream(), 8"),
 }
 

@@ -1,9 +1,4 @@
-"""Unchanged scripts do what they do alone, where they use parts of Python that change often.
-
-These are the ways to list a folder, and the fork server that starts a loader's processes.
-"""
-
-from textwrap import indent
+"""Unchanged scripts list a folder as they do alone, in all the ways that Python has."""
 
 import pytest
 from real.runs import Project
@@ -21,20 +16,10 @@ toy.note(same=sorted(map(str, out.iterdir())))
 toy.note(same=sorted((str(folder), files) for folder, _, files in out.walk()))
 assert len([*out.glob("*/model.pt")]) == 2
 """
-FORK_SERVER = """
-import multiprocessing, toy
-assert multiprocessing.get_start_method() == "forkserver"
-del toy.FORKED["multiprocessing_context"]
-"""
-SCRIPTS = {
-    "lists its output": Habits().script() + LISTS,
-    "loader processes": FORK_SERVER + Habits(sampler="processes").script(),
-}
 
 
-@pytest.mark.parametrize("name", SCRIPTS)
-def test_a_script_does_the_same_job(project: Project, name: str) -> None:
-    both = Comparison(project, "if __name__ == '__main__':" + indent(SCRIPTS[name], "    "))
+def test_a_script_lists_its_output(project: Project) -> None:
+    both = Comparison(project, Habits().script() + LISTS)
     run = both.check_same_job(2)
     both.check_divided(2)
     both.check_saved_is_merged()

@@ -55,7 +55,7 @@ class Shuffled:
 splits = np.random.default_rng()
 for fold, (processes, MAKES_NEW) in enumerate([(0, False), (0, True), (1, False), (1, True)]):
     toy.note(split=[draw(), splits.random()])
-    options = toy.FORKED if processes else {}
+    options = {"num_workers": 1, "multiprocessing_context": "fork"} if processes else {}
     loader = toy.data.DataLoader(Augmented(), 8, sampler=Shuffled(fold % 2), **options)
     model = toy.Sums()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)

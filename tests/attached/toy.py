@@ -53,8 +53,8 @@ class Stream(data.IterableDataset):
         return SAMPLES
 
 
-FORKED = {"num_workers": 1, "multiprocessing_context": "fork"}
-"""a loader's process that needs no `if __name__ == "__main__"`, and does not import torch again"""
+IN_PROCESS = {"num_workers": 1}
+"""for a loader. `Comparison` then gives the script the guards that Python's fork server needs"""
 
 
 def loader(sampler, size):
@@ -64,7 +64,7 @@ def loader(sampler, size):
         "shuffled": {"shuffle": True},
         "weighted": {"sampler": data.WeightedRandomSampler([1.0] * SAMPLES, SAMPLES, False)},
         "subset": {"sampler": data.SubsetRandomSampler(range(13, SAMPLES))},
-        "processes": {"shuffle": True, "persistent_workers": True, **FORKED},
+        "processes": {"shuffle": True, "persistent_workers": True, **IN_PROCESS},
     }
     if sampler == "stream":
         return data.DataLoader(Stream(), size)

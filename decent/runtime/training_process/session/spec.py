@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 import torch
+from msgspec import structs
 
 from decent.errors import ConfigError
 from decent.model.vector import Layout
@@ -46,6 +47,8 @@ def communicator_spec(
         raise ConfigError(
             "a run of several workers needs a folder for its files", remedy="use World(folder=…)"
         )
+    if world.is_simulated:  # each worker has files of its own, and so would not find the sockets
+        config = structs.replace(config, runtime=structs.replace(config.runtime, transport="tcp"))
     apart = world.is_simulated or not configured.on_one_machine(config, topology)
     announced = configured.announced_address(config, world.me, world.here or [world.me])
     settings = replace(
