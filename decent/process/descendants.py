@@ -8,7 +8,6 @@ reports to the supervisor, and notes in shared memory that it is to get the sign
 """
 
 import os
-import pickle
 import socket
 import sys
 import tempfile
@@ -19,6 +18,8 @@ from functools import cache, partial
 from multiprocessing import sharedctypes, spawn, util
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
+
+import cloudpickle
 
 from decent.process import attaching, environment, reports
 from decent.runtime import world
@@ -37,7 +38,12 @@ from decent.user_scripts.files import untranslated
 TRAININGS, TRAINER, WORKER = 0, 1, 2
 """places in the shared memory: how many Gossips were created, the process of the latest, and the
 worker's own process"""
-PREPARE_SERVER = "import sys, pickle; sys.path[:] = {path!r}; pickle.load(open({file}, 'rb')); "
+PREPARE_SERVER = """import sys
+sys.path[:] = {path!r}
+import cloudpickle
+with open({file}, "rb") as file:
+    cloudpickle.load(file)
+"""
 """runs in the fork server before it imports the script"""
 _prepare = spawn.get_preparation_data
 _start_interpreter = util.spawnv_passfds
@@ -88,7 +94,7 @@ def _prepare_interpreters(
             return _start_interpreter(program, words, descriptors)
         with untranslated(), tempfile.TemporaryFile() as file:
             given = Inheritance.now(assignment | {"secret": ""})
-            pickle.dump(PickledCall(_init_helping_child, given), file)
+            cloudpickle.dump(PickledCall(_init_helping_child, given), file)
             file.seek(0)
             words[words.index(code)] = PREPARE_SERVER.format(path=path, file=file.fileno()) + code
             return _start_interpreter(program, words, [*descriptors, file.fileno()])
