@@ -3,7 +3,7 @@
 # The environment is .venv, made when it is first needed and again when pyproject.toml or
 # constraints.txt change. Another Python: make PYTHON=python3.15 demo
 # The newest libraries, without constraints.txt: make clean install CONSTRAINTS=
-# Another build of torch, such as cpu, cu126, rocm7.2 or pypi: make clean install TORCH_BUILD=cu126
+# Another build of torch, such as cpu, cu126, rocm10.2 or pypi: make clean install TORCH_BUILD=cu126
 
 # Ray, cvxpy and h5py, which some tests need, have no build for a Python after .python-version.
 PYTHON ?= $(or $(shell command -v python$$(cat .python-version)),python3)
@@ -43,7 +43,7 @@ help:
 	@echo "make tables     write the reference tables in docs/ from the code"
 	@echo "make docs       the documentation as HTML, in docs/_build/html"
 	@echo "make clean      remove environments, caches and built documentation; runs/ stays"
-	@echo "To choose torch's build, add TORCH_BUILD=cpu, cu126, rocm7.2 or pypi (docs/systems.md)."
+	@echo "To choose torch's build, add TORCH_BUILD=cpu, cu126, rocm10.2 or pypi (docs/systems.md)."
 
 install: $(DEV) $(DOCS)
 
@@ -134,24 +134,38 @@ clean:
 	find decent experiments tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # The build of torch is the user's, or else the one that .venv has, or one for this machine's GPUs.
-# These names are those of the newest torch in constraints.txt. On Linux, its build on PyPI has
-# CUDA 13, which needs driver 580 and compute capability 7.5. CUDA 12.6 ends at capability 9.
+# On Linux, the build of torch 2.16 on PyPI has CUDA 13.2, which needs driver 580 and compute
+# capability 7.5. CUDA 12.6 ends at capability 9. For AMD's GPUs, it is the newest build that is not
+# newer than the installed ROCm, whose driver it has to run on. The builds of each release of torch
+# are in tools/scripts/generate_binary_build_matrix.py of github.com/pytorch/test-infra.
+ROCM_BUILDS := 6.3 6.4 7.0 7.1 7.2 7.14 10.0 10.1 10.2
+CURRENT_BUILDS := pypi cpu xpu cu132 cu134 cu135 rocm10.1 rocm10.2
+ROCM_PATH ?= /opt/rocm
 TORCH_INDEXES ?= https://download.pytorch.org/whl
 CPU_INDEX ?= $(TORCH_INDEXES)/cpu
 BUILD_FILE := $(VENV)/.torch-build
 FIND_BUILD = \
-	export LC_ALL=C PATH="$$PATH:/usr/lib/wsl/lib:/opt/rocm/bin"; \
+	export LC_ALL=C PATH="$$PATH:/usr/lib/wsl/lib:$(ROCM_PATH)/bin:$(ROCM_PATH)/core/bin"; \
 	if [ "$$(uname)" != Linux ]; then echo pypi; \
 	elif nvidia-smi -L >/dev/null 2>&1; then \
 		nvidia-smi --query-gpu=driver_version,compute_cap --format=csv,noheader 2>&1 | awk -F, \
 			'$$1 + 0 < 580 || $$2 + 0 < 7.5 { old = 1 } $$2 + 0 >= 10 { new = 1 } \
 			END { print !old ? "pypi" : new ? "cu128" : "cu126" }'; \
-	elif rocminfo 2>/dev/null | grep -q gfx; then echo rocm7.2; \
+	elif rocminfo 2>/dev/null | grep -q gfx; then \
+		installed=$$(cat "$(ROCM_PATH)/core/.info/version" 2>/dev/null \
+			|| cat "$(ROCM_PATH)/.info/version" 2>/dev/null); \
+		chosen=$(firstword $(ROCM_BUILDS)); \
+		for each in $(ROCM_BUILDS); do \
+			printf '%s\n' $$each $$installed | sort --check=quiet --version-sort && chosen=$$each; \
+		done; \
+		echo rocm$$chosen; \
 	else echo cpu; fi
 PIP_WITH_PROGRESS = $(filter-out --quiet,$(PIP))
 INSTALL_TORCH = \
 	build=$(or $(TORCH_BUILD),$$(cat $(BUILD_FILE) 2>/dev/null || { $(FIND_BUILD); })); \
 	echo "installing PyTorch's build $$build (TORCH_BUILD): 200 MB, or some GB for NVIDIA or AMD"; \
+	echo $(CURRENT_BUILDS) | grep -qwF $$build || \
+		echo "the build $$build has only older versions of torch; see docs/systems.md"; \
 	case $$build in \
 		pypi) $(PIP_WITH_PROGRESS) torch ;; \
 		cpu) $(PIP_WITH_PROGRESS) --no-deps --retries 0 --timeout 5 --index-url $(CPU_INDEX) torch \

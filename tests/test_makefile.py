@@ -25,6 +25,7 @@ def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("MAKEFLAGS", "TORCH_BUILD", "TORCH_INDEXES", "CPU_INDEX"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("ROCM_PATH", str(tmp_path / "rocm"))
     monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
     write_programs({"stand-in": PYTHON, "nvidia-smi": "exit 9", "rocminfo": "exit 1"})
 
@@ -53,13 +54,38 @@ def make(*words: str) -> tuple[list[str], str]:
         ("nvidia-smi", "580.65.06, 8.6\n580.65.06, 7.0", "cu126"),
         ("nvidia-smi", "570.133.07, 12.0", "cu128"),
         ("nvidia-smi", 'Field "compute_cap" is not a valid field to query.', "cu126"),
-        ("rocminfo", "  Name: gfx1100", "rocm7.2"),
+        ("rocminfo", "  Name: gfx1100", "rocm10.2"),
         ("rocminfo", "  Name: AMD Ryzen 7", "cpu"),
     ],
 )
 def test_the_build_fits_the_gpus(program: str, answer: str, build: str) -> None:
     write_programs({program: f"echo '{answer}'"})
     assert make() == ([build], "")
+
+
+@pytest.mark.parametrize(
+    ("folder", "version", "build"),
+    [
+        ("rocm", "6.2.4-139", "rocm6.3"),
+        ("rocm", "7.1.0", "rocm7.1"),
+        ("rocm", "7.2.3-90", "rocm7.2"),
+        ("rocm/core", "7.13.0", "rocm7.2"),
+        ("rocm/core", "7.14.0", "rocm7.14"),
+        ("rocm/core", "10.1.0", "rocm10.1"),
+        ("rocm/core", "11.0.0", "rocm10.2"),
+    ],
+)
+def test_the_build_fits_the_installed_rocm(folder: str, version: str, build: str) -> None:
+    write_programs({"rocminfo": "echo '  Name: gfx1100'"})
+    Path(folder, ".info").mkdir(parents=True)
+    Path(folder, ".info", "version").write_text(version)
+    assert make() == ([build], "")
+
+
+@pytest.mark.parametrize(("build", "is_old"), [("cu126", True), ("cu132", False), ("cpu", False)])
+def test_a_build_without_the_newest_torch_is_named(build: str, is_old: bool) -> None:
+    command = ["make", "PYTHON=stand-in", ".venv/.installed", f"TORCH_BUILD={build}"]
+    assert ("older versions of torch" in subprocess.check_output(command, text=True)) == is_old
 
 
 def test_only_a_build_that_make_has_chosen_is_replaced_if_it_cannot_be_reached() -> None:
