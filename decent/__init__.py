@@ -22,6 +22,7 @@ __all__ = [
     "Result",
     "RuntimeFault",
     "Schedule",
+    "SweepResult",
     "Task",
     "Topology",
     "View",
@@ -42,6 +43,7 @@ _HOMES = {
     "Schedule": "decent.schedule",
     "Task": "decent.learning.task",
     "Result": "decent.result",
+    "SweepResult": "decent.sweep.call",
     "DecentError": "decent.errors",
     "InputError": "decent.errors",
     "ConfigError": "decent.errors",
@@ -70,7 +72,7 @@ if TYPE_CHECKING:
     from decent.runtime.training_process.sharding import shard
     from decent.runtime.world import here
     from decent.schedule import Schedule, View
-    from decent.sweep.call import run_sweep
+    from decent.sweep.call import SweepResult, run_sweep
     from decent.topology import Topology
 
     world = here

@@ -1,23 +1,33 @@
 """A sweep as one call, `decent.run_sweep`."""
 
-from collections.abc import Callable
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from decent.config.objects import with_names
-from decent.errors import RuntimeFault
+from decent.errors import ConfigError, RuntimeFault
 from decent.inputs import toml
-from decent.observe.report.figure import DEFAULT_FILES, write_figure
-from decent.observe.report.groups import RunGroup, read_sweep, write_csv
+from decent.observe.report.figure import DEFAULT_FILES, draw_figure, write_figure
+from decent.observe.report.groups import RunGroup, is_sweep, read_sweep, write_csv
+from decent.observe.report.table import format_table, table_rows
 from decent.sweep.differences import describe_differences
 from decent.sweep.file import plan_sweep
 from decent.sweep.tuning import SweepRun
 
+if TYPE_CHECKING:
+    from decent.observe.report.figure import Figure
 
-@dataclass(frozen=True)
+
+@dataclass(init=False, repr=False)
 class SweepResult:
-    """A sweep that has ended. A notebook shows its figure."""
+    """A sweep that has ended. `print` shows its table, and a notebook its figure.
+
+    `SweepResult(folder)` opens an earlier sweep. Raises InputError if there is none that has ended,
+    and RuntimeFault if all runs have diverged.
+    """
 
     folder: Path
     metric: str
@@ -25,13 +35,31 @@ class SweepResult:
     """one for each `case` and `method`, with its `graph`, its tuned `values` and its `runs`. A run
     has `curves` and `final` values, by the name of their measure"""
 
-    @classmethod
-    def read(cls, folder: Path) -> SweepResult:
-        """Raises RuntimeFault if all runs have diverged."""
-        lines, metric = read_sweep(folder)
-        if not any(line.runs for line in lines):
+    def __init__(self, folder: str | Path) -> None:
+        self.folder = Path(folder)
+        if not is_sweep(self.folder):
+            remedy = "give such a folder, or open a single run with decent.Result"
+            raise ConfigError(f"{folder} is not the folder of a sweep", remedy=remedy)
+        self.lines, self.metric = read_sweep(self.folder)
+        if not any(line.runs for line in self.lines):
             raise RuntimeFault("every run of the sweep has diverged. Try smaller learning rates")
-        return cls(folder, metric, lines)
+
+    def __repr__(self) -> str:
+        return format_table(self.lines, self.metric)
+
+    @property
+    def table(self) -> list[dict[str, Any]]:
+        """A row of means over the seeds for each line, as `pandas.DataFrame` takes them."""
+        return table_rows(self.lines, self.metric)
+
+    def plot(self, *, x: str | Sequence[str] = (), y: str | Sequence[str] = ()) -> Figure:
+        """Return a figure of the curves `y` against `x`: "steps", "seconds" or "bytes".
+
+        By default, that is the sweep's metric against all three.
+        """
+        xs = [x] if isinstance(x, str) else x
+        ys = [y] if isinstance(y, str) else y
+        return draw_figure(self.lines, xs, ys, self.metric)
 
     @property
     def differences(self) -> list[str]:
@@ -51,8 +79,9 @@ class SweepResult:
         write_csv(self.lines, self.csv)
         write_figure(self.lines, self.figures, [], [], self.metric)
 
-    def _repr_svg_(self) -> str:
-        return self.figures[0].read_text(encoding="utf-8")
+    def _repr_svg_(self) -> str | None:
+        file = self.figures[0]
+        return file.read_text(encoding="utf-8") if file.is_file() else None
 
 
 def run_sweep(
@@ -76,6 +105,6 @@ def run_sweep(
     tables = (toml.read(path) if file else {}) | with_names(keys)
     folder = Path(out or Path("runs", path.stem))
     SweepRun(plan_sweep(tables, path.resolve().parent), folder, jobs, on_progress).run()
-    result = SweepResult.read(folder)
+    result = SweepResult(folder)
     result.write()
     return result

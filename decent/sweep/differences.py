@@ -2,12 +2,12 @@
 
 from collections.abc import Iterator, Sequence
 from itertools import combinations, groupby
-from pathlib import Path
 from typing import Any
 
 from decent import config as configs
 from decent.files.run_folder import RunFolder
 from decent.observe.report.groups import RunGroup
+from decent.observe.report.table import format_setting
 from decent.simulation import round_names, unused
 
 HIDDEN = "seed", "defaulted", "runtime.trace", "runtime.ledger", "topology.name", "method.rounds"
@@ -25,7 +25,7 @@ def describe_differences(groups: Sequence[RunGroup]) -> list[str]:
             ]
             if keys:
                 words = " ".join(
-                    f"{key.removesuffix('.name')}={_shown(every[key])}" for key in keys
+                    f"{key.removesuffix('.name')}={format_setting(every[key])}" for key in keys
                 )
                 texts.setdefault((method, words), []).append(case)
     methods = [method for method, _ in texts]
@@ -49,10 +49,6 @@ def _settings_of(line: RunGroup) -> tuple[dict[str, Any], list[str]]:
         hidden.add("script.arguments")
     hidden.add("averaging" if round_names.is_round_based(config) else "method.name")
     return every, [key for key, value in every.items() if key not in hidden and value is not None]
-
-
-def _shown(value: Any) -> str:
-    return Path(value).name if isinstance(value, str) and Path(value).is_absolute() else str(value)
 
 
 def warn_of_equal_lines(groups: Sequence[RunGroup]) -> Iterator[str]:

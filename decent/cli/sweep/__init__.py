@@ -40,10 +40,10 @@ def sweep(
     The same command continues an interrupted sweep. After a change of the file, it makes only the
     runs that are new. `decent report DIR` draws other figures.
     """
-    from decent.cli.sweep.results import write_results
     from decent.inputs.script import SUFFIXES
     from decent.observe.console import make_console
     from decent.observe.live import progress_line
+    from decent.sweep.call import SweepResult
     from decent.sweep.file import read_sweep_file
     from decent.sweep.tuning import SweepRun
 
@@ -61,4 +61,11 @@ def sweep(
     except KeyboardInterrupt:
         click.echo("finished runs are kept; to continue, repeat the command", err=True)
         raise
-    write_results(folder)
+    result = SweepResult(folder)
+    make_console(soft_wrap=True).print(str(result))
+    click.echo("\nmean ± standard deviation over the seeds; seconds and MB include the final merge")
+    if differences := result.differences:
+        click.echo("\n  ".join(["\nThe lines also differ in these settings:", *differences]) + "\n")
+    result.write()
+    click.echo(f"curves: {result.csv}")
+    click.echo(f"figure: {', '.join(map(str, result.figures))}")

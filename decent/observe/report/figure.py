@@ -25,7 +25,7 @@ from decent.observe.report.groups import MeasuredRun, RunGroup
 from decent.observe.report.measures import Array, is_percentage, scale_y_axis
 
 if TYPE_CHECKING:
-    from matplotlib.figure import Figure
+    from matplotlib.figure import Figure as Figure
 
 DEFAULT_FILES = ("figure.svg", "figure.pdf")
 COLUMN, PAGE = 3.3, 6.75
@@ -33,6 +33,8 @@ COLUMN, PAGE = 3.3, 6.75
 LOGARITHMIC_BYTES = 10.0
 """the ratio between the methods' bytes above which their axis is logarithmic"""
 LEGEND_SPACING = {"handlelength": 3.0, "handletextpad": 0.5, "columnspacing": 1.2}
+UNNAMED_GRAPHS = "custom", "matrix"
+"""what a graph of the user's is called if it has no name"""
 X_LABELS = {
     "steps": "steps per worker",
     "virtual_seconds": "virtual seconds",
@@ -251,7 +253,7 @@ def _with_graph(method: str, groups: Sequence[RunGroup]) -> str:
     """Return a method's name, and its graph if the lines of a panel have different ones."""
     used = {(each.case, each.graph) for each in groups if each.graph}
     own = dict.fromkeys(each.graph for each in groups if each.method == method and each.graph)
-    if not own or len(used) == len({case for case, _ in used}):
+    if own.keys() <= {method, *UNNAMED_GRAPHS} or len(used) == len({case for case, _ in used}):
         return method
     return f"{method} ({', '.join(own).replace('_', ' ')})"
 
