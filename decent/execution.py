@@ -46,8 +46,8 @@ from decent.launcher import resume as resuming
 from decent.observe import harm
 from decent.observe.formatting import format_count
 from decent.observe.method import describe_method, planned_method
-from decent.observe.summary import has_failed
 from decent.result import Result as Result
+from decent.result import has_succeeded
 from decent.schedule import Schedule, View
 from decent.simulation import unused
 from decent.topology import Topology
@@ -474,8 +474,8 @@ def _write_summary(
         path.unlink(missing_ok=True)
         what = f"cannot write {path}: {error.strerror}"
         summary["faults"].append({"worker": None, "at_s": None, "what": what})
-    failed = has_failed(summary, plan.config.runtime.min_workers)
-    return Result(folder, summary, not failed and not summary["interrupted"], outcome)
+    ok = has_succeeded(summary, plan.config)
+    return Result(folder, summary=summary, outcome=outcome, ok=ok)
 
 
 def _ideal_simulation(plan: CheckedRun, outcome: Outcome) -> dict[str, dict[str, Any]]:

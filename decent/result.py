@@ -8,21 +8,31 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal, overload
 
 from decent import config as configs
-from decent.errors import ModelError
+from decent.errors import ConfigError, ModelError, UntrustedCode
 from decent.files.records import Outcome, Summary
 from decent.files.run_folder import RunFolder
+from decent.launcher.resume import check_trusted
 from decent.observe.curves import MetricCurve
 from decent.observe.formatting import format_metric
 from decent.observe.method import describe_method
+from decent.observe.summary import has_failed, read_summary
+from decent.observe.traces import check_run_folder
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
     from torch import nn
 
 
-@dataclass(frozen=True, repr=False)
+def has_succeeded(summary: Summary, config: configs.Config) -> bool:
+    return not (summary["interrupted"] or has_failed(summary, config.runtime.min_workers))
+
+
+@dataclass(init=False, repr=False)
 class Result:
-    """A run that has ended, also if it has failed or was interrupted."""
+    """A run that has ended, also if it has failed or was interrupted.
+
+    `Result(folder)` opens an earlier run, and raises InputError if there is none that has ended.
+    """
 
     folder: Path
     summary: Summary
@@ -30,7 +40,29 @@ class Result:
     ok: bool
     """whether the run has succeeded; if not, `summary["faults"]` says why"""
     outcome: Outcome
-    """what the engine has returned: more details, such as the curves of an ideal simulation"""
+    """what the engine has returned: more details, such as the curves of an ideal simulation.
+    It is empty for a run that was opened from its folder"""
+
+    def __init__(
+        self,
+        folder: str | Path,
+        *,
+        summary: Summary | None = None,
+        ok: bool = False,
+        outcome: Outcome | None = None,
+    ) -> None:
+        self.folder = Path(folder)
+        if summary is None:
+            check_run_folder(self.folder)
+            files = RunFolder(self.folder)
+            if not files.summary.is_file():
+                message = f"the run in {folder} has not ended, so it has no {files.summary.name}"
+                raise ConfigError(message, remedy="wait for its end, or resume it")
+            summary = read_summary(files.summary)
+            ok = has_succeeded(summary, configs.load(files.config))
+        self.summary = summary
+        self.ok = ok
+        self.outcome = outcome or {}
 
     def __repr__(self) -> str:
         metrics = [*self.summary["merged"].items()][:3]
@@ -104,6 +136,12 @@ class Result:
             if config.script.is_set:
                 message = "decent cannot build the model of a script"
                 raise ModelError(message, remedy="give a new one: result.load_model(MyModel())")
+            if not self.outcome:  # the folder may be somebody else's
+                try:
+                    check_trusted(self.folder, config)
+                except UntrustedCode as error:
+                    remedy = "give a new model: result.load_model(MyTask().model())"
+                    raise UntrustedCode(error.message, remedy=remedy) from None
             model = task.load(config.task.name, config.seed, **config.task.options).model()
         load_into(model, self.merged)
         return model.eval()

@@ -1,5 +1,6 @@
 """What `decent.run` takes and returns: keywords, mistakes, curves, figures and the model."""
 
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,7 @@ import torch
 from torch import nn
 
 import decent
-from decent.errors import InputError, InputWarning, ModelError
+from decent.errors import InputError, InputWarning, ModelError, UntrustedCode
 from decent.learning import task
 from decent.observe.curves import CurveCosts, MetricCurve
 from decent.observe.report.groups import _mean_of_sites
@@ -34,6 +35,46 @@ def test_keywords_are_settings(results: list[decent.Result]) -> None:
     assert [each.summary["averaging"] for each in results] == ["gossip", "once"]
     assert results[0].summary["steps"] == 20
     assert len(repr(results[0]).replace(str(results[0].folder), "")) < 80
+
+
+def test_a_folder_opens_as_its_result(results: list[decent.Result]) -> None:
+    made = results[0]
+    opened = decent.Result(str(made.folder))
+    assert (opened.ok, opened.summary, opened.history) == (True, made.summary, made.history)
+    assert all(map(torch.equal, opened.load_model().parameters(), made.load_model().parameters()))
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("missing", "does not exist"),
+        ("copy/summary.json", "is a file"),
+        (".", "a folder with 2 runs"),
+        ("running", "has not ended"),
+        ("copy", "summary.json"),
+    ],
+)
+def test_what_is_no_finished_run_does_not_open(
+    name: str, words: str, results: list[decent.Result]
+) -> None:
+    shutil.copytree(results[0].folder, "running", ignore=shutil.ignore_patterns("summary.json"))
+    shutil.copytree(results[0].folder, "copy")
+    Path("copy/summary.json").write_text("{")
+    with pytest.raises(decent.DecentError, match=words):
+        decent.Result(name)
+
+
+def test_an_opened_folder_runs_none_of_its_code(results: list[decent.Result]) -> None:
+    config = Path(shutil.copytree(results[0].folder, "copy"), "config.toml")
+    Path("theirs.py").write_text("open('ran', 'w').close()")
+    text = config.read_text().replace('"digits"', '"theirs.py:Task"')
+    config.write_text(text.replace('"static"', '"theirs.py:graph"'))
+    result = decent.Result("copy")
+    assert result.history
+    with pytest.raises(UntrustedCode, match=r"theirs\.py.*load_model\(MyTask"):
+        result.load_model()
+    result.load_model(task.load("digits").model())
+    assert not Path("ran").exists()
 
 
 def test_pandas_takes_the_history(results: list[decent.Result]) -> None:

@@ -78,6 +78,9 @@ def check_run_folder(run: Path) -> None:
         raise ConfigError(f"{run} does not exist", remedy=remedy)
     if not run.is_dir():
         raise ConfigError(f"{run} is a file", remedy=remedy)
+    if (run / "sweep.json").is_file():
+        remedy = f"give one of the runs in {run / 'runs'}. In Python, decent.SweepResult opens it"
+        raise ConfigError(f"{run} is the folder of a sweep", remedy=remedy)
     runs = [file.parent for file in run.glob(f"*/{name}")]
     if runs:  # such as runs/, where they are by default
         newest = max(runs, key=lambda each: each.stat().st_mtime)

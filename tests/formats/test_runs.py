@@ -11,6 +11,8 @@ import pytest
 from cli.conftest import decent
 from click.testing import Result
 
+from decent import Result as RunResult
+from decent import SweepResult
 from decent.compat import FORMAT
 from decent.errors import DamagedFile, NewerFormat
 from decent.files.machines import read_machines
@@ -158,6 +160,9 @@ def test_a_finished_run_is_shown_and_traced(stored: Stored, release: str, name: 
     summary = json.loads(shown.stdout)
     assert shown.exit_code == int(name == "killed-worker")
     assert len(summary["workers"]) == summary["topology"]["n"]
+    result = RunResult(run)
+    assert result.ok == (name != "killed-worker")
+    assert result.history
     if name != "ideal":
         opened("report", run, "--trace", "trace.json")
         traced = json.loads(Path("trace.json").read_text())["traceEvents"]
@@ -167,7 +172,9 @@ def test_a_finished_run_is_shown_and_traced(stored: Stored, release: str, name: 
 
 @pytest.mark.parametrize("release", RELEASES[6:])
 def test_a_sweep_is_drawn(stored: Stored, release: str) -> None:
-    opened("report", stored(release, "swept"), "--x", "bytes", "-o", "swept.svg")
+    folder = stored(release, "swept")
+    assert "CHOCO" in str(SweepResult(folder))
+    opened("report", folder, "--x", "bytes", "-o", "swept.svg")
     assert "CHOCO" in Path("swept.svg").read_text()
 
 
