@@ -49,7 +49,7 @@ from decent.observe.method import describe_method, planned_method
 from decent.result import Result as Result
 from decent.result import has_succeeded
 from decent.schedule import Schedule, View
-from decent.simulation import unused
+from decent.simulation import round_names, unused
 from decent.topology import Topology
 from decent.topology.families import FAMILIES, check_options_exist
 
@@ -146,7 +146,7 @@ def run(
     steps: int | None = None,
     task: str | Task | Callable[..., Task] | None = None,
     schedule: str | Schedule | type[Schedule] | Callable[[View], Iterator[Any]] | None = None,
-    topology: str | Path | Topology | Graph | None = None,
+    topology: str | Path | Graph | None = None,
 ) -> Result:
     """Train the workers of a run, as `decent launch` does, and return its result.
 
@@ -155,8 +155,8 @@ def run(
     with each worker's number in the place of {worker}.
     `settings` change keys of the configuration: {"topology.rate": 0.1} or ["topology.rate=0.1"].
     `averaging`, `steps`, `task`, `schedule` and `topology` are such keys too. The last three may be
-    names or objects, such as a class, a generator function and a graph of NetworkX; so may a
-    method, a compressor or an optimizer of torch.
+    names or objects, such as a class, a generator function and a graph or an adjacency matrix; so
+    may a method, a compressor or an optimizer of torch.
     `private` makes each worker a site with data of its own, like `--private`.
 
     `out` is the folder for the results, which must be new or empty; by default runs/NAME-TIME.
@@ -291,8 +291,10 @@ def make_plan(
     if real and included.method.name == "ideal":  # which only says how it is simulated
         settings.insert(0, "method.name=network")
         config = configs.load(source, settings, script, task_options, chosen_by_user)
+    has_size = "workers" in unused.set_by_user(config, included)
+    has_size = has_size or any(re.match(r"\s*workers\s*=", each) for each in settings)
+    config = _with_varying_graph(config, has_size)
     keys_of_user = unused.set_by_user(config, included)
-    has_size = "workers" in keys_of_user or any(re.match(r"\s*workers\s*=", k) for k in settings)
     if not has_size and "topology.name" in keys_of_user and config.topology.name not in FAMILIES:
         config = msgspec.structs.replace(config, workers=None)  # the graph's file has it
     has_processes = real or config.script.is_set
@@ -326,6 +328,35 @@ def make_plan(
     config = secret_arguments.hide(msgspec.structs.replace(config, workers=topology.n))
     name = _name_of_run(source, config)
     return CheckedRun(name, config, topology, out, keys_of_user=keys_of_user, is_real=real)
+
+
+def _with_varying_graph(config: Config, has_size: bool) -> Config:
+    """Move a time-varying graph that the user has given as the topology to `method.rounds`.
+
+    That happens after all settings, so that it replaces other graphs and is replaced like them.
+    Raises ConfigError if the method needs a fixed graph.
+    """
+    reference = config.topology.name
+    if not (trust.is_import_path(reference) and trust.is_trusted(reference)):
+        return config
+    method = config.method
+    if round_names.is_round_based(config) and round_names.graph_of_method(config):
+        name = "ring"  # the method has its own graph, and the notice of unused settings says so
+    elif round_names.is_round_based(config) and round_names.uses_rounds_key(config):
+        name = "auto"
+        method = msgspec.structs.replace(method, rounds=reference)
+    else:
+        raise ConfigError(
+            "a time-varying graph needs a method that mixes with a matrix in each round",
+            remedy='set method = "dpsgd", or give a fixed graph and a schedule that chooses peers',
+        )
+    graph = finder.load_object(reference, ConfigError, "topology")
+    return msgspec.structs.replace(
+        config,
+        workers=config.workers if has_size else getattr(graph, "n", None),
+        topology=msgspec.structs.replace(config.topology, name=name),
+        method=method,
+    )
 
 
 def _included_configuration(source: configs.Source) -> Config:

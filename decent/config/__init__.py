@@ -36,7 +36,7 @@ from decent.compat import configuration
 from decent.config import averaging as _averaging
 from decent.config import overrides as _overrides
 from decent.config.averaging import AUTO, Averaging, Keys
-from decent.errors import ConfigError, TopologyError, closest_match
+from decent.errors import ConfigError, TopologyError, closest_match, did_you_mean
 from decent.files import digests
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_atomic
@@ -44,6 +44,8 @@ from decent.inputs import finder, numbers, toml, validation
 from decent.inputs import script as _script
 from decent.inputs.numbers import Amount, Count, Fraction, Positive, Rate, Spread, Whole
 from decent.inputs.script import DRAWN_SEED, Script
+from decent.inputs.trust import is_import_path
+from decent.topology import varying
 from decent.topology.healing import HEALING_FAMILIES
 
 MAX_WORKERS = 65_535
@@ -60,6 +62,8 @@ SIGN_RATE = 4.0
 """exchanges in one bit that a worker tries per step; those on a busy edge are skipped"""
 OWN_OPTIMIZER = "own"
 """the name of the optimizer that the task creates"""
+ROUNDS = ("static", "random_matching", "one_peer_exponential")
+"""the built-in values of `method.rounds`"""
 NAMED = ("task", "schedule", "dynamics", "merge", "optimizer", "method", "compressor")
 """tables that have a name, and options next to it"""
 
@@ -129,9 +133,10 @@ class MethodTable(NamedChoice, frozen=True):
     name: str = "network"
     """A round-based method, such as "dpsgd" or your own. Otherwise "network" runs the `averaging`,
     and "ideal" simulates it with instant exchanges."""
-    rounds: Literal["static", "random_matching", "one_peer_exponential"] = "static"
+    rounds: str = "static"
     """The graph of a round-based method that mixes with a matrix, such as "dpsgd": "static",
-    "random_matching" or "one_peer_exponential". "sgp" has the last, unless you name a graph."""
+    "random_matching", "one_peer_exponential", or your own `Varying`. "sgp" has the third, unless
+    you name a graph."""
 
 
 class MergeTable(Strict, frozen=True):
@@ -366,6 +371,15 @@ class Config(Strict, frozen=True):
         if self.compressor and self.exchange.codec != "sign":
             message = f'there is a compressor, and also exchange.codec = "{self.exchange.codec}"'
             raise ConfigError(message, remedy="remove one of them")
+        rounds = self.method.rounds
+        if rounds not in ROUNDS and not is_import_path(rounds):
+            choices = f"choose one of {', '.join(ROUNDS)}, or {finder.FORMS}"
+            raise ConfigError(
+                f"method.rounds = {rounds!r} is no graph of rounds",
+                remedy=did_you_mean(rounds, ROUNDS, choices),
+                key="method.rounds",
+                value=rounds,
+            )
         if self.exchange.bandwidth is not None:
             numbers.parse_rate("exchange.bandwidth", self.exchange.bandwidth)
         limits_messages = self.exchange.codec != "exact" or self.exchange.bandwidth is not None
@@ -492,6 +506,24 @@ class Config(Strict, frozen=True):
         rate = max(USUAL_RATE, LEAST_MODELS / steps)
         return min(rate, MOST_MODELS_ONCE / steps) if self.averaging == "once" else rate
 
+    def make_rounds(self, topology: _topology.Topology) -> varying.Varying:
+        """Return the mixing matrices that `method.rounds` names, for the workers of `topology`."""
+        name = self.method.rounds
+        if name == "static":
+            return varying.static(topology)
+        if name == "random_matching":
+            return varying.random_matching(topology.n, self.topology.seed)
+        if name == "one_peer_exponential":
+            return varying.one_peer_exponential(topology.n)
+        graph = finder.load_object(name, TopologyError, "method.rounds")
+        if not isinstance(graph, varying.Varying):
+            message = f"method.rounds = {name!r} is no time-varying graph"
+            raise TopologyError(message, remedy="give a decent.topology.Varying(n, name, edges_of)")
+        if graph.n != topology.n:
+            message = f"workers = {topology.n}, but the graph {graph.name} has {graph.n}"
+            raise TopologyError(message, remedy=f"set workers = {graph.n}")
+        return graph
+
     def make_schedule(self) -> _schedule.Schedule:
         schedule = _schedule.get(self.schedule.name, **self.schedule.options)
         return _schedule.with_means(schedule) if self.averaging in _averaging.PERIODIC else schedule
@@ -601,6 +633,8 @@ class Config(Strict, frozen=True):
         """Raise InputError if the topology, schedule, dynamics or merge is invalid, or if they
         conflict. This needs neither torch nor data."""
         graph = self.make_topology()
+        if is_import_path(self.method.rounds):
+            self.make_rounds(graph).first_edges(self.steps)
         dynamics = self.make_dynamics()
         if not getattr(dynamics, "needs_curvature", False):  # else the constants come from the task
             _dynamics.system_on(dynamics, graph)

@@ -1,8 +1,8 @@
 """Gives Python objects names that a configuration can hold, so that other processes find them.
 
-A graph becomes a topology file. Anything else is pickled, next to a Python file that loads it, and
-so counts as the user's own code. The files are named after their content, and are kept for runs
-that resume.
+A fixed graph or a `Config` becomes a TOML file. Anything else is pickled, next to a Python file
+that loads it, and so counts as the user's own code. The files are named after their content, and
+are kept for runs that resume.
 """
 
 import hashlib
@@ -17,16 +17,19 @@ from typing import Any, Protocol
 import cloudpickle
 import numpy as np
 
-from decent.errors import ConfigError, describe_exception
+from decent.config import NAMED, Config
+from decent.errors import ConfigError, TopologyError, describe_exception
 from decent.files.writing import write_atomic
-from decent.inputs import finder
-from decent.topology import Topology
-from decent.topology.files import from_networkx, to_toml
+from decent.inputs import finder, trust
+from decent.topology import Optimum, Topology, Varying
+from decent.topology.files import from_matrix, from_networkx, to_toml
 
 FOLDER = ".decent/objects"
 TABLES = "task", "schedule", "dynamics", "merge", "method", "compressor", "topology"
 """whose name may be an object, as may the keys `OPTIONS`"""
 OPTIONS = "base", "intensity"
+MAX_NAME = 60
+"""characters of a name, which is also that of a file"""
 LOADER = """\
 import pathlib as _pathlib, pickle as _pickle, sys as _sys
 _sys.path += [each for each in {path!r} if each not in _sys.path]
@@ -34,22 +37,37 @@ _sys.path += [each for each in {path!r} if each not in _sys.path]
 """
 
 
-class Graph(Protocol):
+class NetworkXGraph(Protocol):
     """A graph of NetworkX."""
 
     def adjacency(self) -> Any: ...
 
 
+class AdjacencyMatrix(Protocol):
+    """A matrix of NumPy, SciPy, pandas or torch."""
+
+    @property
+    def shape(self) -> tuple[int, ...]: ...
+
+
+Graph = Topology | Varying | Optimum | NetworkXGraph | AdjacencyMatrix
+
+
 def with_names(settings: Mapping[str, Any], above: str = "") -> dict[str, Any]:
     """Return nested `settings` with names in the place of objects. A graph also sets `workers`."""
-    named = {key: _as_plain(f"{above}{key}", value) for key, value in settings.items()}
-    graph = settings.get("topology", settings.get("topology.name"))
-    if _is_graph(graph):
-        named.setdefault("workers", _as_topology(graph).n)
+    named: dict[str, Any] = {}
+    for key, value in settings.items():
+        if key in ("topology", "topology.name") and _is_graph(f"{above}{key}", value):
+            named[key], workers = _name_graph(f"{above}{key}", value)
+            named.setdefault("workers", workers)
+        else:
+            named[key] = _as_plain(f"{above}{key}", value)
     return named
 
 
 def _as_plain(key: str, value: Any) -> Any:
+    if _is_graph(key, value):
+        return _name_graph(key, value)[0]
     if isinstance(value, np.ndarray | np.generic):
         return value.tolist()
     if isinstance(value, Path):
@@ -60,9 +78,13 @@ def _as_plain(key: str, value: Any) -> Any:
         return with_names(value, f"{key}.")
     if isinstance(value, list | tuple | range):
         return [_as_plain(key, each) for each in value]
-    if _is_graph(value):
-        graph = _as_topology(value)
-        return str(_store(_as_name(graph.family) + ".toml", to_toml(graph)))
+    if isinstance(value, Config):
+        return str(_store("config.toml", value.to_toml().encode()))
+    if _takes_graph(key):
+        raise TopologyError(
+            f"{key} is a {type(value).__name__}, which is no graph",
+            remedy="give a Topology, a Varying, a graph of NetworkX or an adjacency matrix",
+        )
     table = key.removesuffix(".name").rpartition(".")[2]
     is_of_torch = isinstance(value, type) and value.__module__.startswith("torch.optim.")
     if table == "optimizer" and is_of_torch:
@@ -78,21 +100,47 @@ def _as_plain(key: str, value: Any) -> Any:
     )
 
 
-def _is_graph(value: Any) -> bool:
-    return isinstance(value, Topology) or hasattr(value, "adjacency")
+def _takes_graph(key: str) -> bool:
+    """Return whether a dotted key is that of a run's graph. A task's option may have its name."""
+    above, _, last = key.removesuffix(".name").rpartition(".")
+    return key == "graphs" or (last == "topology" and above.rpartition(".")[2] not in NAMED)
 
 
-def _as_topology(graph: Any) -> Topology:
-    return graph if isinstance(graph, Topology) else from_networkx(graph)
+def _is_graph(key: str, value: Any) -> bool:
+    if isinstance(value, type):
+        return False
+    if isinstance(value, Topology | Varying | Optimum) or hasattr(value, "adjacency"):
+        return True
+    has_names = isinstance(value, np.ndarray | np.generic) and value.dtype.kind == "U"
+    return _takes_graph(key) and hasattr(value, "shape") and not has_names
+
+
+def _name_graph(key: str, graph: Any) -> tuple[str, int]:
+    """Store a graph. Return its name for a configuration, and its number of workers."""
+    if isinstance(graph, Varying):
+        reference = _name_object(key, graph, graph.name)
+        trust.add_trusted(reference)
+        return reference, graph.n
+    name = ""
+    if isinstance(graph, Optimum):
+        name = "optimised"
+        graph = graph.optimised
+    elif hasattr(graph, "shape"):
+        name = "matrix"
+        graph = from_matrix(graph)
+    elif not isinstance(graph, Topology):
+        name = str(graph.name)
+        graph = from_networkx(graph)
+    return str(_store(_as_name(name or graph.family) + ".toml", to_toml(graph))), graph.n
 
 
 def _as_name(text: str) -> str:
-    name = re.sub(r"\W", "", text)
+    name = "_".join(re.findall(r"\w+", text[:MAX_NAME]))
     return name if name.isidentifier() and not keyword.iskeyword(name) else "own"
 
 
-def _name_object(key: str, value: Any) -> str:
-    name = _as_name(getattr(value, "__name__", type(value).__name__))
+def _name_object(key: str, value: Any, name: str = "") -> str:
+    name = _as_name(name or getattr(value, "__name__", type(value).__name__))
     try:
         pickled = cloudpickle.dumps(value)
     except Exception as error:

@@ -33,7 +33,7 @@ from decent.runtime.training_process.session import PeerSession
 from decent.schedule import Never
 from decent.simulation import round_names, rounds
 from decent.simulation.rounds.problem import Method, Problem, rounds_to_record
-from decent.simulation.rounds.run import check_averaging, mixing_matrices, summarise_graph
+from decent.simulation.rounds.run import check_averaging, summarise_graph
 from decent.topology import Topology
 from decent.transport.configured import make_codec
 from decent.worker.codes import codecs
@@ -57,7 +57,7 @@ def training(config: Config, trainer: Trainer) -> Iterator[tuple[MeasuredGossip,
     make = partial(rounds.get, config.method.name, **config.method.options)
     method = make()
     if config.method.name not in rounds.METHODS:
-        mixing = mixing_matrices(config, topology)
+        mixing = config.make_rounds(topology)
         check_own_row(make, trainer.worker, topology, mixing, config.steps, start.dtype)
     gossip = RoundsGossip(config, trainer, topology)
     with gossip:
@@ -83,7 +83,7 @@ def _make_problem(
     step_from_theory = hasattr(objective, "mu") and config.optimizer is None
     return Problem(
         objective,
-        mixing_matrices(config, topology),
+        config.make_rounds(topology),
         topology,
         start,
         optimizer=None if step_from_theory else partial(OwnOptimizer, trainer, start),

@@ -264,6 +264,11 @@ def resolve(
 
     Raises ConfigError for a run of several workers that was not launched.
     """
+    if not isinstance(topology, Topology | None):
+        raise ConfigError(
+            f"the topology of a Gossip is a {type(topology).__name__}, and not a Topology",
+            remedy="make one with decent.topology.family, load, from_networkx or from_matrix",
+        )
     known = world or _current
     found = known or here()
     check_group(found)

@@ -56,7 +56,7 @@ def graph_of_method(config: Config) -> str | None:
     if arcs_of(config):
         return "arcs"
     if uses_rounds_key(config) and config.method.rounds != "static":
-        return config.method.rounds
+        return config.method.rounds.rpartition(":")[2]
     return None
 
 

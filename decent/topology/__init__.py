@@ -7,7 +7,7 @@ imported by the functions that use them.
 from decent.topology.capacity import recommended_rate
 from decent.topology.edges import Edge
 from decent.topology.families import families, family
-from decent.topology.files import from_networkx, get, load, save, to_networkx
+from decent.topology.files import from_matrix, from_networkx, get, load, save, to_networkx
 from decent.topology.graph import Link, Topology
 from decent.topology.optimize import Optimum, exchanges_needed, optimize
 from decent.topology.varying import Varying
@@ -21,6 +21,7 @@ __all__ = [
     "exchanges_needed",
     "families",
     "family",
+    "from_matrix",
     "from_networkx",
     "get",
     "load",

@@ -34,6 +34,7 @@ from __future__ import annotations
 
 import io
 import json
+import warnings
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -41,9 +42,10 @@ from typing import TYPE_CHECKING, Any
 from xml.etree import ElementTree
 
 import msgspec
+import numpy as np
 
 from decent import compat
-from decent.errors import InputError, NewerFormat, TopologyError
+from decent.errors import InputError, InputWarning, NewerFormat, TopologyError
 from decent.files import limits, text_files
 from decent.files.text_files import normalise_text
 from decent.files.writing import write_atomic
@@ -356,6 +358,38 @@ def from_networkx(graph: networkx.Graph, latencies: Latencies | None = None) -> 
     tables["worker"] = workers
     known = _known_attributes(tables, _TopologyFile)
     return _topology_from_file(validation.convert(known, _TopologyFile, TopologyError))
+
+
+def from_matrix(matrix: Any) -> Topology:
+    """Convert an adjacency matrix of relative rates, dense or sparse, to a topology.
+
+    As in a file, it is symmetric or has one triangle filled, and its diagonal is ignored.
+    """
+    from scipy import sparse
+
+    remedy = "give a square matrix with 0 where there is no edge, or use Topology.from_edges"
+    with TopologyError.about("the adjacency matrix", remedy=remedy):
+        rates = matrix.astype(float) if sparse.issparse(matrix) else np.asarray(matrix, float)
+    shape = rates.shape
+    if len(shape) != 2 or shape[0] != shape[1]:
+        raise TopologyError(f"the adjacency matrix has the shape {shape}", remedy=remedy)
+    rates = sparse.csr_array(rates)
+    upper = sparse.triu(rates, 1, "csr")
+    lower = sparse.triu(rates.T, 1, "csr")
+    for wrong in (*upper.data, *lower.data):
+        if not 0 <= wrong < np.inf:
+            raise TopologyError(f"the adjacency matrix has the entry {wrong:g}", remedy=remedy)
+    larger = upper.maximum(lower)
+    if upper.sum() and lower.sum() and (abs(upper - lower) > 1e-6 * larger).sum():
+        raise TopologyError(
+            "the adjacency matrix is not symmetric, but exchanges go both ways",
+            remedy="make it symmetric, or fill only one triangle",
+        )
+    if rates.diagonal().any():
+        message = "the matrix's diagonal is ignored: its entries are rates, not mixing weights"
+        warnings.warn(message, InputWarning, stacklevel=2)
+    i, j, values = sparse.find(larger)
+    return Topology.from_edges(shape[0], np.stack([i, j], axis=1), values.tolist())
 
 
 def _graph_with_format_version(topology: Topology) -> networkx.Graph:

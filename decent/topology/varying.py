@@ -35,6 +35,8 @@ from decent.topology.graph import Topology
 
 Matrix = NDArray[np.float64]
 Edges = Iterable[Edge] | Pairs
+FIRST_ROUNDS = 100
+"""So many rounds of a user's graph are checked before a run, and counted in its summary."""
 
 
 def metropolis(n: int, edges: Edges) -> Matrix:
@@ -54,8 +56,8 @@ def metropolis(n: int, edges: Edges) -> Matrix:
 class Varying:
     """A time-varying topology: each round may have different edges.
 
-    `edges_of(k)` returns the edges of round k, in any order and direction. They are checked when
-    the round is requested.
+    `edges_of(k)` returns the edges of round k, in any order and direction, and the same ones at
+    each call. They are checked when the round is requested.
     """
 
     def __init__(self, n: int, name: str, edges_of: Callable[[int], Edges]) -> None:
@@ -77,11 +79,31 @@ class Varying:
         """Return the mixing matrix W of round k, doubly stochastic, [n, n]."""
         return metropolis(self.n, self._edges_of_round(k))
 
+    def first_edges(self, steps: int) -> set[Edge]:
+        """Return all edges in the first rounds of a run of `steps` steps.
+
+        Raises TopologyError for a round that is invalid, or that workers would not agree on.
+        """
+        found: set[Edge] = set()
+        for k in range(min(steps, FIRST_ROUNDS)):
+            edges = self.edges(k)
+            if edges != self.edges(k):
+                raise TopologyError(
+                    f"round {k} of the graph {self.name} has other edges at each call",
+                    remedy="seed its random numbers with the round: numpy.random.default_rng(k)",
+                )
+            found.update(edges)
+        return found
+
     def _edges_of_round(self, k: int) -> Pairs:
         """Return the edges of round k as sorted pairs; raises TopologyError if they are invalid."""
         if k < 0:
             raise TopologyError(f"round {k} is negative", remedy="count rounds from 0")
-        given = self._edges_of(k)
+        with TopologyError.about(f"round {k}", remedy="give a function for all rounds 0, 1, 2, …"):
+            given = self._edges_of(k)
+        if isinstance(given, np.ndarray) and given.ndim == 2 and given.shape[1] != 2:
+            message = f"round {k} is a matrix, and not a list of edges"
+            raise TopologyError(message, remedy="give numpy.argwhere(numpy.triu(matrix, 1))")
         try:
             pairs = np.sort(as_pairs(given), axis=1)
             pairs = pairs[np.lexsort((pairs[:, 1], pairs[:, 0]))]

@@ -20,9 +20,7 @@ from decent.simulation.rounds.simulated import Clocks, SimulatedChannel
 from decent.simulation.rounds.steps import WithPeriod
 from decent.simulation.simulated_run import RunCosts, Watch
 from decent.simulation.stacked_run import StackedRun
-from decent.topology import Topology, varying
 from decent.topology.edges import check_matrix_size
-from decent.topology.varying import Varying
 from decent.transport.configured import make_codec
 
 REFRESH_S = 0.2
@@ -32,15 +30,6 @@ BYPASSED = (
     "unknown, and its seconds lack the time of the other messages. Send them by problem.mix, "
     "problem.matrix, problem.swap or problem.mean"
 )
-
-
-def mixing_matrices(config: Config, topology: Topology) -> Varying:
-    """Return the mixing matrices that `method.rounds` names."""
-    if config.method.rounds == "random_matching":
-        return varying.random_matching(topology.n, config.topology.seed)
-    if config.method.rounds == "one_peer_exponential":
-        return varying.one_peer_exponential(topology.n)
-    return varying.static(topology)
 
 
 def check_averaging(config: Config) -> None:
@@ -65,6 +54,8 @@ def summarise_graph(config: Config, problem: Problem, models_per_step: float) ->
     name = round_names.graph_of_method(config)
     if name is None:
         edges = len(problem.topology.edges)
+    elif is_import_path(config.method.rounds) and round_names.uses_rounds_key(config):
+        edges = len(problem.mixing.first_edges(config.steps))
     elif name == "one_peer_exponential":
         period = range(problem.n.bit_length())
         edges = len({edge for k in period for edge in problem.mixing.edges(k)})
@@ -113,7 +104,7 @@ class RoundsRun(StackedRun):
         self.channel = SimulatedChannel(self.clocks, codec, shapes)
         self.problem = Problem(
             self.objective,
-            mixing_matrices(config, self.topology),
+            config.make_rounds(self.topology),
             self.topology,
             points,
             optimizer=None if step_from_theory else lambda: self._local_optimizer(points),
