@@ -26,7 +26,7 @@ from typing import Any
 
 from decent.errors import DamagedFile, NewerFormat
 
-FORMAT = 10
+FORMAT = 11
 """the format version of all files that this release writes"""
 KEY = "format"
 """the key of the format version in a table, a JSON object or a checkpoint"""

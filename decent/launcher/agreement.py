@@ -23,16 +23,15 @@ import msgspec
 
 from decent import __version__
 from decent.compat import FORMAT
-from decent.config import NAMED, Config
+from decent.config import Config
 from decent.errors import ConfigError, DamagedFile, InputWarning
 from decent.files import digests
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_json
 from decent.inputs import notebook, script
-from decent.inputs.trust import is_import_path
 from decent.launcher.resume import flatten_settings, topology_digest
 from decent.launcher.sites.private import is_private
-from decent.runtime.shared.project import find_modules
+from decent.runtime.shared.project import find_modules, find_references
 from decent.system import resources, shell
 from decent.transport.versions import OWN, Version, version_mismatch_remedy
 
@@ -107,12 +106,11 @@ class LaunchSettings(msgspec.Struct, frozen=True):
         tables = script.without_unused_tables(msgspec.to_builtins(config))
         settings = dict(flatten_settings(tables))
         code = {"script": _source_digest(config.script.file or config.script.module or "")}
-        for table in NAMED:
-            name = str(settings.get(f"{table}.name"))
-            if is_import_path(name):
+        for key, name in find_references(config).items():
+            if key in settings:  # a script uses no task
                 place, _, attribute = name.rpartition(":")
-                settings[f"{table}.name"] = f"{Path(place).name}:{attribute}"
-                code[f"{table}.name"] = _source_digest(place)
+                settings[key] = f"{Path(place).name}:{attribute}"
+                code[key] = _source_digest(place)
         settings["topology.name"] = Path(config.topology.name).name
         return cls(
             decent=__version__,

@@ -51,7 +51,13 @@ SUCCESSOR = "~"
 """the separator in the name of a run that replaces another one (see `successors`)"""
 PATHS = "script.file", "topology.name"
 """settings that are paths"""
-NAMES = (*PATHS, "script.module", "script.command", *(f"{table}.name" for table in NAMED))
+NAMES = (
+    *PATHS,
+    "script.module",
+    "script.command",
+    "method.rounds",
+    *(f"{table}.name" for table in NAMED),
+)
 """settings that can name source files"""
 FOR_TRAINING = {"torch", "transformers", "accelerate", "lightning", "pytorch-lightning"}
 

@@ -50,11 +50,9 @@ def source_file_of(path: str) -> str:
 def find_references(config: Config) -> dict[str, str]:
     """Return the settings that refer to user code, such as {"task.name": "line.py:Line"}."""
     tables = {name: getattr(config, name) for name in NAMED}
-    return {
-        f"{name}.name": table.name
-        for name, table in tables.items()
-        if table is not None and is_import_path(table.name)
-    }
+    names = {f"{key}.name": table.name for key, table in tables.items() if table is not None}
+    names["method.rounds"] = config.method.rounds
+    return {key: name for key, name in names.items() if is_import_path(name)}
 
 
 def find_modules(config: Config) -> dict[str, Path]:
