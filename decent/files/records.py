@@ -206,6 +206,8 @@ class WorkerStatus(TypedDict, total=False):
     method: MethodNames
     phase: int
     """which training of its script this is, counted from 1"""
+    in_copy: str
+    """what a trial can change, if it runs in a copy of its folder"""
     no_batch: str
     """why a loader of a site has no batch, and the remedy"""
     error: tuple[str, str]

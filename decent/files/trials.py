@@ -1,8 +1,9 @@
 """Keep the script of a trial away from the user's files: in a simulation, or for `--compare`.
 
-Where the system can enforce that (`system.overlay`), the worker is *protected*. Otherwise it works
-in a copy of its folder, and the file functions that decent knows are redirected (see `hidden`).
-Either way, what it has written ends up in its hidden folder.
+Where the system can redirect all writes (`system.confine`), the worker is *protected*. Otherwise it
+works in a copy of its folder, and the file functions that decent knows are redirected (see
+`hidden`). Other writes outside the copy then fail, if the system can enforce at least that.
+What the worker has written ends up in its hidden folder.
 """
 
 import os
@@ -11,34 +12,70 @@ import stat
 import tempfile
 from collections.abc import Collection
 from contextlib import suppress
+from multiprocessing import current_process
 from pathlib import Path
 
-from decent.files.hidden import files_below, path_below
+from decent.files.hidden import CACHE_VARIABLE, files_below, path_below
 from decent.files.run_folder import RunFolder, WorkerFolder
-from decent.files.worker_log import say
-from decent.system.overlay import redirect_writes
+from decent.system.confine import forbid_writes, redirect_writes
 
 MOST_BYTES = 2**28
 """The copy of a folder has at most this size, because each worker makes one before it starts."""
 FILE_BYTES = 2**14
 """Each file counts as so much larger, since it takes time to create."""
-IN_COPY = (
-    "this system cannot keep a trial from writing to your files, so the script runs in a copy of "
-    "{folders}. Commands and compiled libraries can still change files outside it{left_out}"
+CACHES = "~/.cache/huggingface", "~/.cache/torch", "~/.triton"
+"""Libraries fail if they cannot write to these, or to those that `CACHE_VARIABLE` finds."""
+CONFINED = (
+    "the script runs in a copy of {folders}. Commands and compiled libraries can write only there, "
+    "and to the caches of torch and Hugging Face"
 )
+UNCONFINED = (
+    "the script runs in a copy of {folders}. This system cannot keep commands and compiled "
+    "libraries from changing your files outside it"
+)
+LEFT_OUT = ". The copy only has links to {names}"
 
 
-def isolate(run: Path, me: int, workers: int, script: str | None) -> None:
-    """Isolate this process, which has no threads yet, as worker `me` of so many `workers`."""
+def isolate(run: Path, me: int, workers: int, script: str | None) -> str:
+    """Isolate this process, which has no threads yet, as worker `me` of so many `workers`.
+
+    Return what the user has to know before the script starts; nothing if the worker is protected.
+    """
     files = RunFolder(run)
     worker = files.worker(me)
     worker.protected.unlink(missing_ok=True)
-    try:
+    with suppress(OSError):
         redirect_writes(worker.hidden, worker.overlay_work, kept=[run, files.live])
-    except OSError:
-        _enter_copy(run, worker, workers, script)
-    else:
         worker.protected.touch()
+        return ""
+    _remove_copy(worker)  # of an earlier process
+    current = Path.cwd()
+    folders = {current, Path(script).resolve().parent if script else current}
+    folders = {each for each in folders if folders.isdisjoint(each.parents)}
+    temporary = Path(tempfile.mkdtemp(prefix="decent-trial-")).resolve()
+    root = temporary / "copy"
+    room = min(MOST_BYTES, shutil.disk_usage(temporary).free // (2 * workers))
+    left_out = _copy_folders(folders, root, room, skipped=[run.resolve(), temporary])
+    names = ", ".join(os.path.relpath(each) for each in sorted(left_out))
+    worker.live.mkdir(parents=True, exist_ok=True)
+    worker.copy_place.write_bytes(os.fsencode(root))
+    os.makedirs(path_below(root, current), exist_ok=True)
+    os.chdir(path_below(root, current))
+    text = CONFINED if _confine(temporary, [run, files.live]) else UNCONFINED
+    text = text.format(folders=" and ".join(map(str, sorted(folders))))
+    return text + LEFT_OUT.format(names=names) if names else text
+
+
+def _confine(temporary: Path, kept: list[Path]) -> bool:
+    """Forbid writes outside these folders and the caches. Return whether the system can."""
+    caches = [*CACHES, *(path for name, path in os.environ.items() if CACHE_VARIABLE.search(name))]
+    try:
+        forbid_writes([temporary, *kept, *(Path(each).expanduser() for each in caches if each)])
+    except OSError:
+        return False
+    os.environ["TMPDIR"] = tempfile.tempdir = str(temporary)
+    current_process()._config.pop("tempdir", None)  # type: ignore[attr-defined]  # the launcher's
+    return True
 
 
 def script_to_run(worker: WorkerFolder, script: str) -> str:
@@ -46,23 +83,6 @@ def script_to_run(worker: WorkerFolder, script: str) -> str:
     if not (os.path.isabs(script) and worker.copy_place.exists()):
         return script
     return path_below(os.fsdecode(worker.copy_place.read_bytes()), Path(script).resolve())
-
-
-def _enter_copy(run: Path, worker: WorkerFolder, workers: int, script: str | None) -> None:
-    _remove_copy(worker)  # of an earlier process
-    current = Path.cwd()
-    folders = {current, Path(script).resolve().parent if script else current}
-    folders = {each for each in folders if folders.isdisjoint(each.parents)}
-    root = Path(tempfile.mkdtemp(prefix="decent-trial-"))
-    room = min(MOST_BYTES, shutil.disk_usage(root).free // (2 * workers))
-    left_out = _copy_folders(folders, root, room, skipped=[run.resolve(), root.resolve()])
-    worker.live.mkdir(parents=True, exist_ok=True)
-    worker.copy_place.write_bytes(os.fsencode(root))
-    names = ", ".join(os.path.relpath(each) for each in sorted(left_out))
-    tail = f", and in what it only links to: {names}" if names else ""
-    say(IN_COPY.format(folders=" and ".join(map(str, sorted(folders))), left_out=tail))
-    os.makedirs(path_below(root, current), exist_ok=True)
-    os.chdir(path_below(root, current))
 
 
 def _copy_folders(folders: set[Path], root: Path, room: int, skipped: list[Path]) -> list[Path]:
@@ -124,8 +144,7 @@ def gather_files(worker: WorkerFolder) -> None:
             if not file.is_symlink()
             and max(file.stat().st_mtime_ns, file.stat().st_ctime_ns) > copied_ns
         ]
-        for place in root, root.resolve():
-            written += files_below(Path(path_below(worker.hidden, place)))
+        written += files_below(Path(path_below(worker.hidden, root)))
         for file, real in dict(written).items():
             target = Path(path_below(worker.hidden, real))
             target.parent.mkdir(parents=True, exist_ok=True)
@@ -141,5 +160,7 @@ def gather_files(worker: WorkerFolder) -> None:
 
 def _remove_copy(worker: WorkerFolder) -> None:
     with suppress(FileNotFoundError):
-        shutil.rmtree(os.fsdecode(worker.copy_place.read_bytes()), ignore_errors=True)
+        root = Path(os.fsdecode(worker.copy_place.read_bytes()))
+        shutil.rmtree(root.parent, ignore_errors=True)
+        shutil.rmtree(path_below(worker.hidden, root.parent), ignore_errors=True)
         worker.copy_place.unlink()

@@ -3,6 +3,7 @@
 import shutil
 from collections.abc import Callable
 from datetime import datetime, timedelta
+from functools import cache
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -12,6 +13,7 @@ from decent.errors import DecentError
 from decent.files.records import Figures, Outcome, WorkerStatus
 from decent.files.run_folder import RunFolder
 from decent.launcher.supervisor import launch
+from decent.system.terminal import print_notice
 
 NO_METRIC = (
     "nothing is compared, because no metric of the merged model was logged. Call model.eval() "
@@ -31,10 +33,19 @@ def train_alone(
     """
     if not together["merged"]:
         return {}, [NO_METRIC]
+    tell_once = cache(print_notice)
+
+    def show(statuses: list[WorkerStatus]) -> None:
+        for status in statuses:
+            if "in_copy" in status:  # which is in a log that nobody follows
+                tell_once(f"for --compare, {status['in_copy']}")
+        if on_status is not None:
+            on_status(statuses)
+
     try:
         config = _baseline_config(replace(config, seed=together["seed"]), together["wall_s"])
         here = _local_workers(together)
-        outcome = launch(config, _make_baseline_folder(run), on_status=on_status, here=here)
+        outcome = launch(config, _make_baseline_folder(run), on_status=show, here=here)
     except (DecentError, OSError) as error:
         return {}, [f"the workers could not be trained alone: {error}"]
     return _baseline_metrics(outcome, together, skips_steps=config.work.until is not None)

@@ -306,7 +306,10 @@ def main(assignment: WorkerAssignment, pipe: Connection) -> None:
     lock = _redirect_output(RunFolder(folder).worker(assignment["me"]).log)
     here = reports.with_supervisor_pipe(World(**assignment, lock=lock), pipe)
     if here.config.script.is_set and here.is_trial:
-        trials.isolate(folder, here.me, len(here.here or range(here.n)), here.config.script.file)
+        workers = len(here.here or range(here.n))
+        if limits := trials.isolate(folder, here.me, workers, here.config.script.file):
+            say(limits)
+            here.report({"in_copy": limits})
     if here.n > 1 and not here.config.apart:
         helper.fork_early(communicator_main.main)
     if here.config.script.is_set and here.ranks == 1:

@@ -1,6 +1,8 @@
 """A trial leaves every file of the user's as it is, in whichever way its script writes."""
 
+import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -18,7 +20,14 @@ from simulation.ways_to_write import OLD, WAYS
 pytestmark = pytest.mark.real
 NOBODY = 65534
 WITHOUT_PRIVILEGES = ["unshare", f"--map-user={NOBODY}", f"--map-group={NOBODY}"]
+NO_NAMESPACES = 'echo 0 > /proc/sys/user/max_mnt_namespaces && exec "$@"'
+AS_IN_A_CONTAINER = ["unshare", "--map-root-user", "sh", "-c", NO_NAMESPACES, "sh"]
 IS_PROTECTED = "which have replaced none of yours"
+
+
+def require_namespaces() -> None:
+    if subprocess.run(["unshare", "--map-root-user", "--mount", "true"]).returncode:
+        pytest.skip("this system allows no user namespaces")
 
 
 def prepare(top: Path, *folders: str) -> Path:
@@ -49,10 +58,16 @@ def simulate(project: Path, *words: str, before: list[str], **variables: str) ->
     return done.stdout + done.stderr
 
 
+def unchanged_files(project: Path) -> list[str]:
+    """Return the files in which the script has seen no change."""
+    log = RunFolder(project / "run").worker(0).log.read_text()
+    return json.loads(re.findall("unchanged: (.*)", log)[0])
+
+
 def check_own_files(project: Path) -> None:
     """The script has seen all its changes, and the run folder has them as plain files."""
     worker = RunFolder(project / "run").worker(0)
-    assert "unchanged: []" in worker.log.read_text()
+    assert unchanged_files(project) == []
     own = Path(path_below(worker.hidden, project))
     for way in "open", "os.system", "spawn":
         assert (own / way / "old").read_text().strip() == "new"
@@ -63,8 +78,7 @@ def check_own_files(project: Path) -> None:
 @pytest.mark.long(unless=["user"])
 @pytest.mark.parametrize("before", [[], WITHOUT_PRIVILEGES], ids=["as started", "user"])
 def test_the_system_protects_all_files(tmp_path: Path, before: list[str]) -> None:
-    if subprocess.run(["unshare", "--map-root-user", "--mount", "true"]).returncode:
-        pytest.skip("this system allows no user namespaces")
+    require_namespaces()
     folders = ".", "../beside", str(tmp_path / "home/.cache/models")
     project = prepare(tmp_path, *folders)
     old = contents(tmp_path)
@@ -74,6 +88,20 @@ def test_the_system_protects_all_files(tmp_path: Path, before: list[str]) -> Non
     check_own_files(project)
 
 
+def test_without_namespaces_writes_outside_the_copy_fail(tmp_path: Path) -> None:
+    require_namespaces()
+    project = prepare(tmp_path, ".", "../beside")
+    old = contents(tmp_path)
+    output = simulate(project, "train.py", ".", "../beside", before=AS_IN_A_CONTAINER)
+    assert contents(tmp_path) == old
+    assert "can write only there" in output
+    unchanged = unchanged_files(project)
+    assert all(each.startswith("../beside/") for each in unchanged)
+    assert "../beside/C creat/old" in unchanged
+    assert "../beside/torch.save/old" not in unchanged
+
+
+@pytest.mark.long
 def test_otherwise_the_script_runs_in_a_copy_and_says_what_is_outside(tmp_path: Path) -> None:
     project = prepare(tmp_path, ".")
     (tmp_path / "rows.txt").write_text("beside the project")
@@ -87,6 +115,6 @@ def test_otherwise_the_script_runs_in_a_copy_and_says_what_is_outside(tmp_path: 
     output = simulate(project, str(project / "train.py"), ".", before=[], DECENT_PORTABLE="1")
     assert contents(tmp_path) == old
     assert f"runs in a copy of {project}" in output
-    assert output.index("only links to: large.bin") < output.index("training")
+    assert output.index("only has links to large.bin") < output.index("training")
     assert IS_PROTECTED not in output
     check_own_files(project)

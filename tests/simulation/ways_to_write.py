@@ -6,6 +6,7 @@ Its arguments are the folders that have these, and it prints which ways have sho
 import ctypes
 import dbm.dumb
 import io
+import json
 import logging
 import mmap
 import multiprocessing
@@ -17,7 +18,7 @@ import sys
 import tempfile
 import zipfile
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
@@ -167,7 +168,8 @@ if __name__ == "__main__":
     for folder in sys.argv[1:]:
         for name, way in WAYS.items():
             file = Path(folder, name, "old")
-            way(str(file))
+            with suppress(Exception):
+                way(str(file))
             if file.exists() and file.read_bytes() == OLD:
                 unchanged.append(str(file))
-    print("unchanged:", unchanged)
+    print("unchanged:", json.dumps(unchanged))

@@ -1,14 +1,17 @@
 """Let Linux keep a process and its descendants from changing any file.
 
-The process gets a mount namespace in which all is read-only. Overlays cover the folders, so that it
-can still write: its changes go to a folder of its own, below their absolute paths. A user who is
-not root needs a user namespace for that, which some systems forbid.
+With `redirect_writes`, it gets a mount namespace in which all is read-only. Overlays cover the
+folders, so that it can still write: its changes go to a folder of its own, below their absolute
+paths. A user who is not root needs a user namespace for that, which some systems forbid.
+
+`forbid_writes` uses Landlock, which needs no privilege. It can only make a write fail.
 """
 
 import ctypes
 import errno
 import os
 import shutil
+import struct
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, suppress
 from functools import wraps
@@ -23,9 +26,34 @@ SHARED = Path("/dev/shm"), Path("/proc")
 UNCOVERED = {Path("/dev"), Path("/proc"), Path("/sys"), Path("/run")}
 """Devices and sockets do not work through an overlay."""
 MS_BIND, MS_REC, MS_PRIVATE = 0x1000, 0x4000, 0x40000
-MOUNT_SETATTR = 442
-"""The number of that system call, on all processors."""
 AT_FDCWD, AT_RECURSIVE = -100, 0x8000
+MOUNT_SETATTR = 442
+LANDLOCK_CREATE_RULESET, LANDLOCK_ADD_RULE, LANDLOCK_RESTRICT_SELF = 444, 445, 446
+"""The numbers of these system calls, which the C library lacks."""
+LANDLOCK_RULE_PATH_BENEATH = 1
+LANDLOCK_CHANGES = 0b111_1111_1111_0010
+"""The rights to write, remove, create, move and truncate. Linux knows the last since 6.2."""
+PR_SET_NO_NEW_PRIVS = 38
+
+
+def forbid_writes(allowed: Collection[Path]) -> None:
+    """Let all writes of this thread and its descendants fail, except in the folders `allowed`.
+
+    Raises OSError if the system cannot do that.
+    """
+    if not FAST_PATHS:
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+    handled = struct.pack("=Q", LANDLOCK_CHANGES)
+    with ExitStack() as stack:
+        rules = _call("syscall", LANDLOCK_CREATE_RULESET, handled, ctypes.c_size_t(len(handled)), 0)
+        stack.callback(os.close, rules)
+        for folder in filter(Path.is_dir, (Path("/dev"), *SHARED, *allowed)):
+            descriptor = os.open(folder, os.O_PATH)
+            stack.callback(os.close, descriptor)
+            rule = struct.pack("=Qi", LANDLOCK_CHANGES, descriptor)
+            _call("syscall", LANDLOCK_ADD_RULE, rules, LANDLOCK_RULE_PATH_BENEATH, rule, 0)
+        _call("prctl", PR_SET_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+        _call("syscall", LANDLOCK_RESTRICT_SELF, rules, 0)
 
 
 def redirect_writes(changes: Path, work: Path, kept: Collection[Path]) -> None:
@@ -149,10 +177,12 @@ def _set_read_only(mount: Path, is_read_only: bool) -> None:
     _call("syscall", MOUNT_SETATTR, AT_FDCWD, os.fsencode(mount), flags, change, size)
 
 
-def _call(function: str, *arguments: Any) -> None:
-    if getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments):
+def _call(function: str, *arguments: Any) -> int:
+    result: int = getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments)
+    if result < 0:
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code))
+    return result
 
 
 def _moving_between_mounts(rename: Any) -> Any:
