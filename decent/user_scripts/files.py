@@ -23,6 +23,8 @@ from pathlib import Path
 from tempfile import gettempdir
 from types import ModuleType
 from typing import Any
+from urllib.parse import urlsplit
+from urllib.request import url2pathname
 
 from decent.files.hidden import HiddenFiles, files_below, reveal
 from decent.runtime.shared.imports import after_import
@@ -277,23 +279,34 @@ class OwnFiles:
         if not flags & WRITING or os.path.isdir(path):
             return self._read(call, path, flags, mode, **options)
         is_temporary = bool(flags & os.O_EXCL) and mode == PRIVATE_FILE
-        path = self._overlay.for_writing(path, not flags & os.O_CREAT, is_temporary)
+        is_made = flags & os.O_CREAT and self._overlay.is_new(path)
+        keeps = not (is_made or flags & (os.O_TRUNC | os.O_EXCL))
+        path = self._overlay.for_writing(path, keeps, is_temporary)
         return call(path, flags, mode, **options)
 
     def _connect(self, call: Call, path: Any, *more: Any, **options: Any) -> Any:
         """Open a copy of a database, since SQLite is not told whether the script will write."""
-        if str(path) in ("", ":memory:") or str(path).startswith("file:"):
-            return call(path, *more, **options)
-        own = self._overlay.for_writing(path)
+        name = path
+        uri = urlsplit(path) if isinstance(path, str) and path.startswith("file:") else None
+        if uri is not None:
+            path = url2pathname(uri.path)
+        if str(path) in ("", ":memory:") or (uri and "mode=memory" in uri.query):
+            return call(name, *more, **options)
+        if uri and "mode=ro" in uri.query:
+            own = self._overlay.for_reading(path)
+        else:
+            own = self._overlay.for_writing(path)
         if not (os.path.exists(own) or self._overlay.is_new(path)) and os.path.exists(path):
             if os.path.getsize(path) > LARGE_DATABASE and self.on_large_write is not None:
-                connection = call(path, *more, **options)
+                connection = call(name, *more, **options)
                 connection.set_authorizer(self._before_statement)
                 return connection
             draft = f"{own}.{os.urandom(4).hex()}"  # a loader's processes all come here at once
             with closing(call(path)) as source, closing(call(draft)) as target:
                 source.backup(target)
             shutil.move(draft, own)
+        if uri is not None:
+            own = f"{Path(own).absolute().as_uri()}?{uri.query}"
         return call(own, *more, **options)
 
     def _before_statement(self, action: int, table: Any, _: Any, schema: Any, *__: Any) -> int:

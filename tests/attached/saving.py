@@ -6,6 +6,7 @@ It prints a line when it has started, reads the number, and prints what has fail
 import bz2
 import json
 import os
+import shelve
 import shutil
 import sqlite3
 import subprocess
@@ -28,14 +29,28 @@ def append(path, n):
         file.write(str(n))
 
 
-def write_database(path, n):
-    with closing(sqlite3.connect(path)) as database:
+def write_database(path, n, **options):
+    with closing(sqlite3.connect(path, **options)) as database:
         database.executescript(f"create table t (n); insert into t values ({n})")
 
 
-def read_database(path):
-    with closing(sqlite3.connect(database=path)) as database:
+def read_database(path, **options):
+    with closing(sqlite3.connect(database=path, **options)) as database:
         return database.execute("select sum(n) from t").fetchone()[0]
+
+
+def write_shelf(path, n):
+    with shelve.open(path) as shelf:
+        shelf["n"] = n
+
+
+def read_shelf(path):
+    with shelve.open(path, "r") as shelf:
+        return shelf["n"]
+
+
+def by_uri(use):
+    return lambda path, *n: use(f"file:{path}?mode=rwc", *n, uri=True)
 
 
 def using(opened, use):
@@ -80,6 +95,8 @@ LIBRARIES = {
     "append": (append, lambda p: Path(p).read_text()),
     "bytes": (lambda p, n: append(os.fsencode(p), n), lambda p: Path(p).read_text()),
     "sqlite": (write_database, read_database),
+    "uri": (by_uri(write_database), by_uri(read_database)),
+    "shelve": (write_shelf, read_shelf),
     "shutil": copying(shutil.copy2),
     "link": copying(lambda *paths: os.link(*paths)),
     "command": copying(lambda *paths: subprocess.check_output([*COPY, *paths])),

@@ -67,9 +67,20 @@ def test_a_worker_saves_before_or_after_the_main_process(tmp_path: Path) -> None
 
 def test_repeated_steps_leave_no_files_and_no_further_folders(tmp_path: Path) -> None:
     for role in ("plain", "replay"):
-        start(tmp_path / role, role, "sqlite", "command")(1)
+        start(tmp_path / role, role, "sqlite", "uri", "shelve", "command")(1)
     assert set() < names_in(tmp_path / "replay") < names_in(tmp_path / "plain")
     assert all(each.is_dir() for each in (tmp_path / "replay").rglob("*"))
+
+
+def test_a_file_that_may_be_created_keeps_its_content(tmp_path: Path) -> None:
+    (tmp_path / "counter").write_text("41")
+    script = """
+begin(lambda: None)
+descriptor = os.open("counter", os.O_RDWR | os.O_CREAT)
+print(os.read(descriptor, 9).decode(), os.write(descriptor, b"!"))
+"""
+    assert run(tmp_path, script) == ["41", "1"]
+    assert (tmp_path / "counter").read_text() == "41"
 
 
 def test_an_unknown_library_finds_the_folder_of_a_late_main_process(tmp_path: Path) -> None:
