@@ -1,17 +1,15 @@
 """Keep the logs of a script that is resumed, although it runs again from its first line.
 
 A *log* is a text file that the script has changed after its first step. Before that step, a script
-may empty, delete or extend its logs in any way. So the supervisor copies them before the start, and
-the worker puts them back at that step. While it catches up, its writes are hidden (see `hidden`),
-and afterwards they follow the earlier rows. Rows that were written after its checkpoint are cut
-off, because the script will write them again.
+may empty, delete or extend its logs in any way, so the worker puts them back at that step (see
+`earlier_files`). While it catches up, its writes are hidden (see `hidden`), and afterwards they
+follow the earlier rows. Rows that were written after its checkpoint are cut off, because the script
+will write them again.
 """
 
-import filecmp
 import gc
 import os
 import re
-import shutil
 import stat
 import zlib
 from collections.abc import Iterator
@@ -22,45 +20,13 @@ from typing import IO, Any
 
 from decent.files import hidden
 from decent.files.copies import copy_log
+from decent.files.earlier_files import is_text
 from decent.files.run_folder import WorkerFolder
-from decent.files.worker_log import say
 
-LARGEST = 1 << 28
-"""bytes from which a text file is taken for data, and not copied"""
 CHECKED = 4096
 """The bytes before a log's end show whether it is still the same file."""
 LogEnds = dict[str, list[int]]
 """the size of each log and a checksum, by its path from the run folder"""
-
-
-def back_up(run: Path, worker: WorkerFolder) -> None:
-    """Copy the logs of a worker's script, unless copies are there that were not put back yet."""
-    if worker.log_copies.exists() or not worker.first_step.exists():
-        return
-    first_step_ns = worker.first_step.stat().st_mtime_ns
-    for path, size in hidden.written_files(run, [worker]).items():
-        with suppress(OSError):
-            if 0 < size < LARGEST and path.stat().st_mtime_ns >= first_step_ns and _is_text(path):
-                copy = Path(hidden.path_below(worker.log_copies, path))
-                copy.parent.mkdir(parents=True, exist_ok=True)
-                shutil.copyfile(path, copy)
-
-
-def restore(worker: WorkerFolder) -> None:
-    """Put back the logs that have changed since `back_up`, and delete the copies."""
-    for copy, path in hidden.files_below(worker.log_copies):
-        try:
-            if not (path.exists() and filecmp.cmp(copy, path, shallow=False)):
-                path.parent.mkdir(parents=True, exist_ok=True)
-                shutil.copyfile(copy, path)
-        except OSError as error:
-            say(f"the earlier rows of {path} could not be put back: {error.strerror or error}")
-    hidden.clear(worker.log_copies)
-
-
-def _is_text(path: Path) -> bool:
-    with path.open("rb") as file:
-        return b"\0" not in file.read(4096)
 
 
 def _checksum(path: Path, size: int) -> int:
@@ -76,15 +42,6 @@ class ResumedLogs:
         self._run = run.resolve()
         self._worker = worker
         self._muted: dict[TextIOWrapper, Path] = {}
-
-    def on_first_step(self, is_catching_up: bool) -> None:
-        """Put back the earlier rows, unless the script goes on from a checkpoint of its own."""
-        if is_catching_up:
-            self.mute()
-            restore(self._worker)
-        hidden.clear(self._worker.log_copies)
-        with suppress(OSError):
-            self._worker.first_step.touch()
 
     def ends(self) -> LogEnds:
         """Return the ends of the files to which the script appends, or which it keeps open."""
@@ -119,7 +76,7 @@ class ResumedLogs:
                     sizes[path] = size
         for path, size in sizes.items():
             with suppress(OSError):
-                if path.stat().st_size > size and _is_text(path):
+                if path.stat().st_size > size and is_text(path):
                     os.truncate(path, size)
                     if not size and path not in opened:
                         path.unlink()  # so that the script writes its header again

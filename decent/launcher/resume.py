@@ -28,6 +28,7 @@ from decent.compat.run import missing_fields, with_script
 from decent.config import NAMED, PLACES, Config, Strict
 from decent.errors import ConfigError, DamagedFile
 from decent.files import digests
+from decent.files.earlier_files import EarlierFiles
 from decent.files.hidden import noted_paths
 from decent.files.machines import read_machines
 from decent.files.run_folder import RunFolder
@@ -180,6 +181,9 @@ class RunRecord(Strict, frozen=True):
                 remedy="resume a run from one place only",
             )
         _follow_copied_files(out)
+        has_copies = RunFolder(out).script_files.exists()
+        if has_copies and not (belongs_to_user(out) and _is_original_folder(out)):
+            EarlierFiles(out).set_aside()
         configs.write_config(config, out)
         self.write(out)
         files = RunFolder(out)

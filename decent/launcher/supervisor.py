@@ -17,8 +17,9 @@ import msgspec
 from decent import environ
 from decent.config import Config
 from decent.errors import DataDiffer
-from decent.files import digests, hidden, script_logs, trials
+from decent.files import digests, hidden, trials
 from decent.files.copies import live_folder
+from decent.files.earlier_files import EarlierFiles
 from decent.files.records import FaultRecord, Outcome, WorkerResult, WorkerStatus
 from decent.files.run_folder import MERGED, RunFolder
 from decent.files.writing import folder_lock, remove_incomplete_files, write_stored
@@ -140,9 +141,9 @@ def launch(
             supervisor.kill()
             raise
         finally:
-            supervisor.restore_logs()
+            supervisor.keep_one_set_of_files()
+            supervisor.settle_earlier_files()
         remove_incomplete_files(out)
-        supervisor.keep_one_set_of_files()
     return supervisor.outcome() | {
         "wall_s": time.perf_counter() - origin_s,
         "interrupted": interrupted,
@@ -270,12 +271,12 @@ class Supervisor:
         self._assigned = secret_arguments.reveal(self.config.with_runtime(start_s=patience_s))
         self._unseen = UnseenPrograms(self.processes if config.script.is_set else [])
         self._gate = StartGate(self.processes, self._files, run, self._here)
+        self._earlier = EarlierFiles(out)
         self._merged = set[int]()  # workers in the merged model, as a worker that is done reports
         self._is_late = bool(run.returning) and has_training_begun(self._files)
 
     def start(self, absent: Collection[int] = ()) -> None:
         """Start the fork server and the workers of this machine, except the `absent` ones."""
-        hidden.clear(self.processes[0].folder.log_copies)  # they may come from anyone
         prepare()
         if self._run.running:
             known = {*range(self._run.workers), *Endpoints(self.out).workers()}
@@ -325,8 +326,13 @@ class Supervisor:
             "secret": self._secret,
         }
         hidden.clear(process.folder.hidden)
-        if (span is not None or rejoins) and process is self.processes[0]:
-            script_logs.back_up(self.out, process.folder)
+        if process is self.processes[0]:
+            self._earlier.settle()
+            has_past = span is not None or rejoins or process.worker >= self._run.workers
+            if not has_past:
+                self._earlier.forget_faults()
+            elif self.config.script.is_set:
+                self._earlier.protect(process.folder)
         variables = process.limits.get("variables", {})
         environment = self._environment | variables
         process.child = Child(entry.main, assignment, environment, **variables)
@@ -568,12 +574,12 @@ class Supervisor:
         self.start_again(process, span)
         return True
 
-    def restore_logs(self) -> None:
-        """Put back the logs of a resumed script that has failed before its first step."""
-        first = self.processes[0]
-        if first.state != "done":
-            script_logs.restore(first.folder)
-        hidden.clear(first.folder.log_copies)
+    def settle_earlier_files(self) -> None:
+        """Put back the files that the script has changed without its past, and note the faults."""
+        is_done = self.processes[0].state == "done"
+        self._earlier.settle(has_failed=not is_done)
+        if is_done:
+            self.faults += [{"worker": None, "at_s": None, "what": e} for e in self._earlier.faults]
 
     def keep_one_set_of_files(self) -> None:
         """Delete the script's files of further workers, unless the first one did not finish."""
@@ -585,6 +591,8 @@ class Supervisor:
         first = self.processes[0]
         if done and first.state in ("dead", "left") and self.config.script.is_set:
             files = FILES_MISSING
+            for _, real in hidden.files_below(done[0].folder.hidden):
+                self._earlier.keep(real)
             if hidden.reveal(done[0].folder.hidden):
                 files = f"The script's files are those of worker {done[0].worker}. {files}"
             for fault in self.faults:

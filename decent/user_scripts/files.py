@@ -118,8 +118,6 @@ class OwnFiles:
     ) -> None:
         self.on_large_write: Callable[[], None] | None = None
         """is called before a write to a large database. Without it, those are copied too"""
-        self.before_write: dict[str, Callable[[], None]] = {}
-        """what is called before the script replaces the real file with this path"""
         self._wait = wait
         self._is_main_behind = is_main_behind
         self._patience_s = PATIENCE_S
@@ -221,10 +219,9 @@ class OwnFiles:
 
         @wraps(original, updated=())
         def replaced(*arguments: Any, **options: Any) -> Any:
-            if (self._missing or self.before_write) and not (self._is_on or _is_translated.get()):
+            if self._missing and not (self._is_on or _is_translated.get()):
                 given = arguments[position:] or [options.get(parameters[-1])]
                 self._reveal_missing(given[0])
-                self._announce_write(handle, [*given, *options.values()])
             if not self._is_on or _is_translated.get():
                 return original(*arguments, **options)
             for each in parameters[len(arguments) :]:
@@ -246,12 +243,6 @@ class OwnFiles:
         for able in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
             if original in able:
                 able.add(replaced)
-
-    def _announce_write(self, handle: Call, arguments: list[Any]) -> None:
-        texts = [os.fspath(each) for each in arguments if isinstance(each, str | os.PathLike)]
-        if handle in (self._write, self._rename) or (handle == self._open and "wb" in texts):
-            for path in map(os.path.abspath, texts):
-                self.before_write.get(path, lambda: None)()
 
     # files
 

@@ -301,9 +301,7 @@ class ScriptObserver:
         model = training.model
         is_first_save = saves and not training.averaging.is_saved and model.has_learnable(module)
         if module is None or is_first_save or model.is_most_of_model(module):
-            if saves:
-                self.past.on_save()
-            else:
+            if not saves:
                 self._replay.record.on_test()
                 self._is_after_test = True
             with self._calls.in_decent_code():

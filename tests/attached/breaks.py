@@ -41,8 +41,57 @@ BEST = {
         "if is_best: kept.load_state_dict(model.state_dict())",
         "kept.state_dict()",
     ),
+    "private attribute": (
+        "class Keeper:\n    __slots__ = '_weights',\nkeeper = Keeper()",
+        "if is_best: keeper._weights = copy.deepcopy(model.state_dict())",
+        "keeper._weights",
+    ),
+    "closure": (
+        "def keeper(kept):\n"
+        "    return lambda *new: kept.extend(copy.deepcopy(new)) or kept[-1]\n"
+        "keep = keeper(collections.deque(maxlen=1))",
+        "if is_best: keep(model.state_dict())",
+        "keep()",
+    ),
+    "deep dictionary": (
+        "book = {'runs': [{'best': {'model': {}}}]}",
+        "if is_best: book['runs'][0]['best']['model'][0] = copy.deepcopy(model.state_dict())",
+        "book['runs'][0]['best']['model'][0]",
+    ),
+    "history in a tensor": (
+        "losses = torch.full((99, 2), 9.0)",
+        "losses[epoch, 0] = loss\n"
+        "if losses[epoch, 0] == losses.min(): torch.save(model.state_dict(), 'best.pt')",
+        "torch.load('best.pt')",
+    ),
+    "file that is deleted first": (
+        "shutil.rmtree('models', ignore_errors=True); os.mkdir('models')",
+        "if is_best: torch.save(model.state_dict(), 'models/best.pt')",
+        "torch.load('models/best.pt')",
+    ),
+    "file by a command": (
+        "",
+        "torch.save(model.state_dict(), 'last.pt')\nif is_best: os.system('cp last.pt best.pt')",
+        "torch.load('best.pt')",
+    ),
 }
 """for each way: what precedes the loop, what follows a test, and the best weights"""
+UNSEEN = {
+    "bytes in memory": (
+        "",
+        "if is_best: kept = pickle.dumps(model.state_dict())",
+        "pickle.loads(kept)",
+    ),
+    "file by compiled code": (
+        "libc = ctypes.CDLL(None)",
+        "if is_best:\n"
+        "    data = pickle.dumps(model.state_dict())\n"
+        "    file = libc.creat(b'best.bin', 0o644)\n"
+        "    libc.write(file, data, len(data)); libc.close(file)",
+        "pickle.loads(Path('best.bin').read_bytes())",
+    ),
+}
+"""ways that decent cannot restore"""
 LOGS = {
     "appended": (
         "",
@@ -66,7 +115,7 @@ LATER = {
     "new optimizer": ("", "optimizer = torch.optim.AdamW(model.parameters(), 0.01)"),
 }
 SCRIPT = """
-import copy, json, os, shutil, time
+import collections, copy, ctypes, json, os, pickle, shutil, time
 from pathlib import Path
 import numpy as np, torch
 from safetensors.torch import load_file, save_file
@@ -77,6 +126,10 @@ def wait_at(step):
     '''The test sets the pace, and names the step of the break.'''
     if optimizer.state and os.path.exists('marks/slow'):
         time.sleep(0.15)
+    if os.path.exists(f'marks/crash-{{step}}'):
+        while not list(Path('run').glob('workers/*/checkpoints/*.pt.*')):
+            time.sleep(0.01)
+        os._exit(9)
     if os.path.exists(f'marks/stop-{{step}}'):
         print('has reached the break', flush=True)
         while os.path.exists(f'marks/stop-{{step}}'):
@@ -96,7 +149,7 @@ def main():
         total = 0.0
         for x, y in loader:
             optimizer.zero_grad()
-            train_loss = criterion(model(x), y)
+            train_loss = criterion(model(x), (y + (epoch == {spoilt_epoch})) % 3)
             train_loss.backward()
             optimizer.step()
             total += train_loss.item() * len(x)
@@ -138,13 +191,16 @@ class Habits(NamedTuple):
     later: str = "nothing"
     patience: int = EPOCHS
     width: int = 64
+    spoilt_epoch: int = 0
+    """has wrong labels. Later models then improve again, but stay worse than the best"""
 
     def script(self) -> str:
-        prepare, keep, weights = BEST[self.best]
+        prepare, keep, weights = (BEST | UNSEEN)[self.best]
         open_log, write_row = LOGS[self.log]
         freeze, later = LATER[self.later]
         return SCRIPT.format(
             width=self.width,
+            spoilt_epoch=self.spoilt_epoch,
             epochs=EPOCHS,
             later_epoch=LATER_EPOCH,
             patience=self.patience,

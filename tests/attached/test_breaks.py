@@ -17,10 +17,8 @@ from hypothesis import HealthCheck, Phase, assume, example, given, settings
 from hypothesis import strategies as st
 from real.runs import Command, Project, wait_until
 
-from attached.breaks import BATCHES, EPOCHS, LATER_EPOCH, Habits, habits
+from attached.breaks import BATCHES, BEST, EPOCHS, LATER_EPOCH, UNSEEN, Habits, habits
 from decent.launcher.rendezvous import RendezvousAddress
-from decent.user_scripts.fast_forward.past import Past
-from decent.user_scripts.files import CLOCK_TICK_NS
 
 pytestmark = pytest.mark.real
 CHECKPOINT_EVERY = 6
@@ -28,6 +26,14 @@ LAST_BREAK = BATCHES * 9
 """No script stops early before this step."""
 NOISE = 0.1
 """Two runs without a break differ by less in their best test loss."""
+MISSING = (
+    "nothing",
+    "large read",
+    "edited script",
+    "site without a checkpoint",
+    "site with an old checkpoint",
+)
+"""the ways in which a past is missing. DECENT_MISSING chooses some, separated by commas"""
 examples = settings(
     max_examples=int(os.environ.get("DECENT_BREAKS", "6")),
     phases=[Phase.explicit, Phase.generate],
@@ -194,31 +200,111 @@ def test_any_script_goes_on_at_a_new_machine(
         replace_machine(project, place, step)
 
 
-def test_a_save_is_told_from_the_next_test_however_soon_that_comes(tmp_path: Path) -> None:
-    past = Past()
-    for step in (1, 2):
-        past.begin_step(step, is_replaying=True)
-        past.on_test()
-        (tmp_path / str(step)).touch()
-    assert (tmp_path / "1").stat().st_mtime_ns < past.test_times_ns[2] - CLOCK_TICK_NS
+def saved_models(folder: Path) -> dict[Path, bytes]:
+    paths = [*folder.glob("best*"), *folder.glob("models/*")]
+    return {each: each.read_bytes() for each in paths}
 
 
-def test_a_script_without_its_past_may_not_replace_its_best_model(tmp_path: Path) -> None:
-    with new_project(tmp_path, Habits("unrecorded")) as project:
-        stop = project.folder / "marks" / "stop-14"
-        stop.touch()
-        command = project.start("launch", "-n", "1", "-o", "run", "train.py")
-        wait_for_break(project, project.run.files.worker(0).log, command)
-        command.press_ctrl_c()
-        stop.unlink()
-        project.check_exit(command, 130)
-        best = project.folder / "best.pt"
-        before = best.read_bytes()
-        project.check_exit(project.start("launch", "--resume", "run"), 1)
-        assert f"would replace {best} with a model that may be worse" in project.run.faults[0]
-        assert best.read_bytes() == before
-        best.rename(project.folder / "earlier.pt")
-        project.check_exit(project.start("launch", "--resume", "run"), 0)
+def check_no_better_model_is_lost(
+    project: Project, before: dict[Path, bytes], true_rows: dict[int, str]
+) -> None:
+    """Check that a run has the best model of `true_rows`, or fails and has the files `before`."""
+    if not project.run.faults:
+        best = min(float(row.split(",")[2]) for row in true_rows.values())
+        assert json.loads((project.folder / "result.json").read_text())["loss"] <= best + 1e-4
+        return
+    assert project.run.faults.keys() == {None}, project.describe()
+    aside = project.run.files.script_files.rglob("best.before.bin")
+    unmoved = [each.read_bytes() for each in aside]  # another program might have written these
+    for path, content in before.items():
+        assert content in (path.read_bytes(), *unmoved)
+
+
+def crash_and_resume(project: Project, missing: str, step: int) -> None:
+    """Let a script crash after `step`, and resume it with a past that is `missing` in this way."""
+    script = (project.folder / "train.py").read_text()
+    project.mark(f"crash-{step}")
+    with chdir(project.folder):
+        project.launch(script, 1, f"runtime.checkpoint_every={CHECKPOINT_EVERY}", may_die=[0])
+        (project.folder / "marks" / f"crash-{step}").unlink()
+        rows = rows_in(project.run.log(0))
+        before = saved_models(project.folder)
+        if missing == "edited script":
+            project.write(script.replace(" loss = ", " loss =  "))
+        project.resume()
+    [goal, *_] = re.findall(r"catching up from step 0 to (\d+)", project.run.log(0))
+    true_rows = {epoch: row for epoch, row in rows.items() if epoch * BATCHES < int(goal)}
+    check_no_better_model_is_lost(project, before, true_rows)
+
+
+def return_as_site(project: Project, place: RendezvousAddress, missing: str, step: int) -> None:
+    """Kill a private site after `step`, and start it again. No peer may give it its past."""
+    disks = [Project(Path(mkdtemp(dir=project.folder))) for _ in range(2)]
+    every = CHECKPOINT_EVERY * 3 if missing == "site with an old checkpoint" else 1000
+    words = "worker", "--rendezvous", str(place), "-n", "2", "--checkpoint-every", str(every)
+    words += "--private", "-o", "run", str(project.folder / "train.py")
+    try:
+        disks[1].mark(f"stop-{step}")
+        first = disks[0].start(*words)
+        wait_until(disks[0].run.files.worker(0).path.exists, disks[0].describe)
+        second = disks[1].start(*words)
+        wait_for_break(disks[1], disks[1].run.files.worker(1).log, second)
+        second.kill()
+        (disks[1].folder / "marks" / f"stop-{step}").unlink()
+        rows = rows_in(disks[1].run.log(1))
+        before = saved_models(disks[1].folder)
+        second = disks[1].start(*words)
+        disks[0].check_exit(first, 0)
+        wait_until(lambda: second.process.poll() is not None, disks[1].describe)
+        assert second.process.returncode == bool(disks[1].run.faults)
+    finally:
+        for each in disks:
+            each.close()
+    if not before:  # what was only in memory is lost up to the checkpoint
+        rows = {k: v for k, v in rows.items() if every > step or k * BATCHES < every}
+    check_no_better_model_is_lost(disks[1], before, rows)
+
+
+@pytest.mark.parametrize(
+    ("best", "missing", "fault"),
+    [
+        ("file that is deleted first", "nothing", ""),
+        ("private attribute", "nothing", ""),
+        ("history in a tensor", "nothing", ""),
+        ("file by a command", "edited script", "has changed best.pt, last.pt"),
+        ("file by compiled code", "nothing", "has changed best.bin"),
+        ("bytes in memory", "nothing", "keeps a copy of its model in `main.kept`"),
+    ],
+)
+def test_a_resume_has_the_best_model_or_fails(
+    tmp_path: Path, best: str, missing: str, fault: str
+) -> None:
+    with new_project(tmp_path, Habits(best=best, spoilt_epoch=7)) as project:
+        crash_and_resume(project, missing, LAST_BREAK - 1)
+        assert fault in project.run.faults[None] if fault else not project.run.faults
+
+
+@pytest.mark.long
+@pytest.mark.timeout(0)  # each wait has its own limit
+@examples
+@given(
+    habits(later=("nothing",)),
+    st.sampled_from([*BEST, *UNSEEN]),
+    st.sampled_from(os.environ.get("DECENT_MISSING", ",".join(MISSING)).split(",")),
+    st.sampled_from(range(CHECKPOINT_EVERY * 3 + 1, LAST_BREAK)),
+)
+def test_no_better_model_is_lost_whatever_is_missing(
+    tmp_path: Path, place: RendezvousAddress, ways: Habits, best: str, missing: str, step: int
+) -> None:
+    test = "unrecorded" if missing == "large read" else ways.test
+    ways = ways._replace(best=best, test=test, patience=EPOCHS, spoilt_epoch=step // BATCHES - 1)
+    with new_project(tmp_path, ways) as project:
+        if missing.startswith("site"):
+            return_as_site(project, place, missing, step)
+        else:
+            crash_and_resume(project, missing, step)
+        if missing == "nothing" and best in BEST:
+            assert not project.run.faults
 
 
 @pytest.mark.long

@@ -16,7 +16,8 @@ from decent import execution
 from decent.cli.options import RunOptions
 from decent.cli.run import plan_to_join, plan_to_resume
 from decent.errors import ConfigError, UntrustedCode
-from decent.files import digests, script_logs
+from decent.files import digests
+from decent.files.earlier_files import EarlierFiles
 from decent.files.machines import MembershipRecord, write_machines
 from decent.files.run_folder import RunFolder
 from decent.files.writing import folder_lock, read_json, write_json
@@ -180,10 +181,12 @@ def test_the_logs_of_a_copy_are_continued(copy: Path, tmp_path: Path, noted: str
 
     config = plan_to_join(None, options_in(copy), script_in(copy), [1]).config
     RunRecord.new(config, copy / "run").prepare_folder(copy / "run", config, [1])
-    script_logs.back_up(copy / "run", worker)
+    earlier = EarlierFiles(copy / "run")
+    earlier.protect(worker)
     for log in logs:
+        earlier.keep(log)
         log.write_text("")
-    script_logs.restore(worker)
+    earlier.undo()
     assert [each.read_text() for each in logs] == ["earlier rows"] * 2
 
 

@@ -5,6 +5,7 @@ and the tensors that it holds, and what a framework names, such as its early sto
 as MessagePack with safetensors, never as a pickle.
 """
 
+import time
 import zlib
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -60,6 +61,8 @@ class State(msgspec.Struct, array_like=True):
     """the rows of `past.Past`; None if they are private, or were not recorded"""
     log_ends: LogEnds | None = None
     """only in checkpoints"""
+    time_ns: int = 0
+    """of the step, by the clock of this machine's files; 0 in a peer's state"""
 
     def with_small_tensors(self) -> State:
         """Return this state with the tensors that fit into `ROOM`."""
@@ -126,6 +129,7 @@ class NamedStates:
     ) -> None:
         self._held = held
         self._unplaced: list[tuple[str, Any]] = []
+        self._placed: set[int] = set()  # the ids of the tensors that the latest state has set
         self._scalers = {} if scaler is None else {"GradScaler": scaler}
         self._optimizers = optimizers
         self._named = named
@@ -168,7 +172,8 @@ class NamedStates:
     def read(self, step: int) -> State:
         """Return the part of the state that is cheap enough for every step."""
         rates = [float(group["lr"] or 0) for group in parameter_groups(self._optimizers)]
-        return State(step, rates, _states_of(self._schedulers), _states_of(self._named))
+        schedulers = _states_of(self._schedulers)
+        return State(step, rates, schedulers, _states_of(self._named), time_ns=time.time_ns())
 
     def place_tensors(self) -> None:
         """Set the tensors of the latest state, as far as the script has them by now."""
@@ -177,12 +182,18 @@ class NamedStates:
             if isinstance(values, Tensor) and name in own and values.shape == own[name].shape:
                 with torch.inference_mode(own[name].is_inference()):
                     own[name].detach().copy_(values)
+                self._placed.add(id(own[name]))
         self._unplaced = [each for each in self._unplaced if each[0] not in own]
+
+    def find_false_copy(self) -> str | None:
+        """Name a copy of the model that was made in a fast-forward, and not set since."""
+        return self._held.find_false_copy(self.in_use, self._placed) if self._held else None
 
     def load(self, state: State, with_schedules: bool) -> None:
         """Set the states. The schedules only fit if the script is at the step of `state`."""
         _load_states({**self._named, **self._scalers}, state.named)
         self._unplaced = state.tensors
+        self._placed.clear()
         self.place_tensors()
         if with_schedules:
             _load_states(self._schedulers, state.schedulers)

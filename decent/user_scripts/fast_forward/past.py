@@ -11,7 +11,6 @@ import linecache
 import os
 import sys
 import threading
-import time
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import Callable
@@ -27,7 +26,6 @@ from torch import Tensor
 
 from decent.runtime.shared.patching import replace_attribute
 from decent.runtime.shared.project import DECENT
-from decent.user_scripts.files import CLOCK_TICK_NS
 from decent.user_scripts.sums.variables import is_own_file
 
 READERS = "item", "tolist", "numpy", "__float__", "__int__", "__bool__"
@@ -38,8 +36,8 @@ MAX_PLACE_BYTES = 1 << 25
 """A place is not recorded any more once it has used this room."""
 OVERHEAD = 64
 """Each value counts so many bytes in addition."""
-SAVES, SUMS = 0, 1
-"""the places of the script's saves, and of its sums over a pass"""
+SUMS = 1
+"""the place of the script's sums over a pass"""
 TORCH = os.path.dirname(torch.__file__)
 COMPUTING = tuple(os.path.join(TORCH, *e) for e in [("utils", "data"), ("nn",), ("optim",)])
 """Loaders, models and optimizers read what belongs to their present batch."""
@@ -61,10 +59,6 @@ class Past:
         self.replays_only_floats = False
         """True if the script has failed in a replay: a count may not fit its present tensors."""
         self.has_missed = False
-        self.saves_differ = False
-        """whether the script has saved its model at other steps than in the past"""
-        self.test_times_ns: dict[int, int] = {}
-        """when the first two tests began, by step"""
         self.numbers: set[float] | None = None
         """collects the numbers that anyone reads, unless it is None"""
         self._on_miss = on_miss
@@ -101,9 +95,7 @@ class Past:
 
     def end_step(self, is_last: bool = False) -> None:
         """Complete the present row. If it `is_last`, even an empty one shows that it has ended."""
-        if self.is_replaying:
-            self.saves_differ |= bool(self._row[SAVES])
-        elif self._row or (is_last and self._thread is not None):
+        if not self.is_replaying and (self._row or (is_last and self._thread is not None)):
             self.rows[self._step] = msgpack.encode(self._row)
         self._row.clear()
         self._thread = None
@@ -113,15 +105,6 @@ class Past:
     def on_test(self) -> None:
         """Note that the script has ended a pass, or evaluates its model."""
         self.is_on_batch = False
-        if len(self.test_times_ns) < 2 and self._step not in self.test_times_ns:
-            if self.is_replaying:  # so that the times of files show which were saved before it
-                time.sleep(2 * CLOCK_TICK_NS / 1e9)
-            self.test_times_ns[self._step] = time.time_ns()
-
-    def on_save(self) -> None:
-        """Note that the script saves or copies its model."""
-        is_recorded = self.exchange(SAVES, True)
-        self.saves_differ |= self.is_replaying and not is_recorded
 
     def exchange(self, place: int, value: Any) -> Any:
         """Record a plain `value`, or in a replay return the next recorded one; else None."""

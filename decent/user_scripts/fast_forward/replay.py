@@ -70,15 +70,19 @@ class Replay:
         self, training: ScriptTraining, framework: FrameworkInfo, is_fast_forwarding: bool
     ) -> None:
         """Hide the script's writes as far as its present step needs."""
+        if self._past.has_missed:
+            self.writes.on_missed_read()
         if self.is_in_earlier_training:
             return
         if self.has_done_this_before(training) and not is_fast_forwarding:
             self.writes.hide(Hidden.NONE)  # so that it reads the real files again
             self.writes.hide(Hidden.ALL)
-            return
-        is_stopped = training.is_over and framework.can_skip
-        is_behind = training.fast_forward.is_active and not is_stopped
-        self.writes.follow(self._past, training.step, is_behind)
+        else:
+            is_stopped = training.is_over and framework.can_skip
+            is_behind = training.fast_forward.is_active and not is_stopped
+            self.writes.follow(self._past, training.step, is_behind)
+        if not is_fast_forwarding:
+            self.writes.end_fast_forward(has_arrived=not training.fast_forward.is_active)
 
     def fail_in_earlier_training(self) -> None:
         """Fail if the script only repeats this training, because it has left its past."""
@@ -93,6 +97,7 @@ class Replay:
 
     def end_script(self, training: ScriptTraining | None) -> None:
         """Put hidden files in place, and warn of those that are not the true ones."""
+        self.writes.end_fast_forward(has_arrived=False)
         if self.writes.hidden is not Hidden.NONE:  # the run has ended first
             self._files.reveal_since(self._stepped_ns)
         if training is not None:

@@ -81,6 +81,7 @@ class FastForward:
         self._positions = division.chooser.positions
         self._division = division
         self._past = record.past
+        self._held = record.held
         self._writes = record.writes
         self._state: State | None = None  # to load at the goal
         self._has_all_tensors = False  # or has asked for them in vain
@@ -108,7 +109,7 @@ class FastForward:
             if former is not None and step < former.step <= front:
                 self._aim_at(replace(former, lacks_tensors=True))
         if self._state is not None:
-            self._writes.expect_checkpoint(self._state.step, self._state.log_ends)
+            self._writes.expect_checkpoint(self._state)
 
     def _former_state(self) -> State | None:
         """Return the state in the checkpoint of a worker that has taken a peer's model instead."""
@@ -119,11 +120,13 @@ class FastForward:
     def begin_earlier_training(self, last: State) -> None:
         """Begin to pass through a training that has ended with the state `last`."""
         self.is_active = True
+        self._writes.protect()
         self._past.add({}, known=last.step + 1)  # what followed its last step is recorded too
         self._aim_at(last)
 
     def _begin(self) -> None:
         self.models.pause()
+        self._writes.protect()
         self._has_all_tensors = False
         self.is_active = True
         self._chooser.tenure = self._chooser.tenure._replace(since=NOT_YET)
@@ -148,6 +151,7 @@ class FastForward:
             if state.past is not None:
                 self._past.add(state.past, state.step)
             self._chooser.tenure = self._chooser.tenure._replace(stored=state.step, source=-1)
+        self._writes.has_gap |= self.goal > max(self._past.known, self._positions.step)
 
     def record(self) -> None:
         """Note the state after a step, for checkpoints and for peers that ask."""
@@ -172,6 +176,8 @@ class FastForward:
         positions = self._positions
         if self._state is not None:
             self.states.load(self._state, with_schedules=True)
+            if self._state is self._writes.own_state:
+                self._check_tensors()
         self._division.reports.exchange(at_once=True)
         is_near = self._front - positions.step <= positions.far
         is_there = is_near and positions.step >= self._gossip.checkpoint_step
@@ -189,6 +195,10 @@ class FastForward:
     def _arrive(self) -> None:
         step = self._positions.step
         self.is_active = False
+        self._writes.has_gap |= self._state is None or self._state.lacks_tensors
+        # In a gap, a copy fits the results that the script has seen, and only those steps are lost.
+        if not (self._writes.has_gap and self._writes.own_state.step):
+            self._check_tensors()
         self._state = None
         self._chooser.tenure = self._chooser.tenure._replace(since=step, stored=0, source=-1)
         self._gossip.show_fast_forward("")
@@ -196,6 +206,14 @@ class FastForward:
         self._gossip.restore_random_numbers()
         if self._gossip.world.folder is not None:
             say(f"worker {self._gossip.world.me}: it has caught up at step {step}")
+
+    def _check_tensors(self) -> None:
+        """Note which of the script's tensors were not handed over, while its model stands still."""
+        false_copy = self.states.find_false_copy()
+        if self._gossip.world.folder is not None:  # else a later training's state may mend it
+            self._writes.lacks_state |= self._held.has_changed_large_one(self.states.in_use)
+            if false_copy is not None:
+                self._writes.on_false_copy(false_copy)
 
     def _for_checkpoint(self, state: State) -> State:
         """Complete `state`. While the script fast-forwards, it has yet to get there."""
@@ -280,7 +298,7 @@ class FastForward:
                 self._gossip.poll_while_waiting()
                 self._division.reports.exchange()
             if download.is_complete and (state := State.decode(content.getvalue())):
-                return replace(state, log_ends=None)
+                return replace(state, log_ends=None, time_ns=0)
         self._gossip.warn(NO_STATE.format(worker=self._gossip.world.me))
         return None
 
@@ -306,7 +324,7 @@ class FastForward:
         state = self.states.complete(state, with_buffers=True, with_held=not is_private)
         rows = {step: row for step, row in self._past.rows.items() if step >= request.at}
         tensors = [*(dict(state.tensors) | pending).items()]
-        state = replace(state, tensors=tensors, past=rows, log_ends=None)
+        state = replace(state, tensors=tensors, past=rows, log_ends=None, time_ns=0)
         if is_private:  # a trainer's state has paths, and a scheduler's has losses
             schedulers = {} if world.has_privacy else state.schedulers
             state = replace(state, named={}, schedulers=schedulers, past=None)

@@ -40,6 +40,10 @@ class Variables:
         for code, frame in self._frames.items():
             yield from _walk((code,), frame.f_locals)
 
+    def calls(self) -> list[tuple[str, Any]]:
+        """Return the name of each call with all its variables, the outermost call first."""
+        return [(code.co_name, frame.f_locals) for code, frame in reversed(self._frames.items())]
+
     def __getitem__(self, path: Path) -> Any:
         """Return the value at `path`; None if there is none."""
         value = self._frames[path[0]].f_locals.get(path[1]) if path[0] in self._frames else None
