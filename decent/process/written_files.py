@@ -17,6 +17,7 @@ from types import ModuleType
 from typing import Any
 
 from decent.files.earlier_files import EarlierFiles
+from decent.files.hidden import written_files
 from decent.runtime.shared.imports import after_import
 from decent.runtime.world import here
 from decent.system.files import NO_LINKS
@@ -75,7 +76,7 @@ def log_written_files(run: Path, notes: Path) -> None:
         elif event == "os.mkdir":
             note(arguments[0])
         elif event in COMMANDS and (now := earlier.protection) and now.since_ns:
-            for path in _paths_in(arguments[COMMANDS[event]]):
+            for path in _files_in(arguments[COMMANDS[event]], run):
                 keep(path)
         elif event == "os.rename":
             keep(arguments[0])
@@ -88,12 +89,15 @@ def log_written_files(run: Path, notes: Path) -> None:
     after_import(compiled, partial(_watch_library, keep, note))
 
 
-def _paths_in(command: Any) -> list[str]:
-    """Return the existing files and folders that a command names. It may change any of them."""
+def _files_in(command: Any, run: Path) -> list[Path]:
+    """Return the files that a command names, and the script's files in the folders it names."""
     parts = command if isinstance(command, list | tuple) else [command]
     words = [word for part in parts for word in SHELL_WORD.findall(os.fsdecode(part))]
-    paths = [path for word in words for path in glob(word.strip("\"'").rpartition("=")[2])]
-    return [each for each in paths if not Path.cwd().is_relative_to(os.path.abspath(each))]
+    patterns = [word.strip("\"'").rpartition("=")[2] for word in words]
+    paths = {Path(os.path.abspath(path)) for each in patterns for path in glob(each)}
+    folders = paths - {Path.cwd(), *Path.cwd().parents}
+    inside = [each for each in written_files(run) if not folders.isdisjoint(each.parents)]
+    return [*filter(Path.is_file, paths), *inside]
 
 
 def _watch_library(keep: Note, note: Note, module: ModuleType) -> None:

@@ -74,6 +74,11 @@ BEST = {
         "torch.save(model.state_dict(), 'last.pt')\nif is_best: os.system('cp last.pt best.pt')",
         "torch.load('best.pt')",
     ),
+    "file that a command deletes": (
+        "os.system('rm -rf models'); os.makedirs('models', exist_ok=True)",
+        "if is_best: torch.save(model.state_dict(), 'models/best.pt')",
+        "torch.load('models/best.pt')",
+    ),
 }
 """for each way: what precedes the loop, what follows a test, and the best weights"""
 UNSEEN = {

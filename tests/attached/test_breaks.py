@@ -269,6 +269,7 @@ def return_as_site(project: Project, place: RendezvousAddress, missing: str, ste
     ("best", "missing", "fault"),
     [
         ("file that is deleted first", "nothing", ""),
+        ("file that a command deletes", "nothing", ""),
         ("private attribute", "nothing", ""),
         ("history in a tensor", "nothing", ""),
         ("file by a command", "edited script", "has changed best.pt, last.pt"),

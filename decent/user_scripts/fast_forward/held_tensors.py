@@ -9,7 +9,7 @@ import gc
 import io
 import sys
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, MutableMapping
 from contextlib import suppress
 from itertools import chain
 from types import FrameType, FunctionType, ModuleType
@@ -43,7 +43,8 @@ class HeldTensors:
     """The tensors that a script holds next to those of its `model` and its optimizers."""
 
     def __init__(self) -> None:
-        self._first = WeakIdKeyDictionary()  # checksums at the first step, by storage
+        # For each storage at the first step: whether its checksum is a sum, and that checksum.
+        self._first: MutableMapping[Any, tuple[bool, str | int]] = WeakIdKeyDictionary()
         self._before_test: dict[str, Tensor] | None = None  # numbers, since the latest step
         self._samples: list[Tensor] = []  # of the weights that have stood still
 
@@ -171,7 +172,7 @@ def _entries_of(value: Any) -> Iterable[tuple[Any, Any]]:
     if kind is FunctionType:
         cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
         return [*cells, ("defaults", value.__defaults__), ("globals", value.__globals__)]
-    attributes = {}
+    attributes: dict[str, Any] = {}
     with suppress(AttributeError):
         attributes = dict(object.__getattribute__(value, "__dict__"))
     if issubclass(kind, nn.Module) and "_modules" in attributes:
