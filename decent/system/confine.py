@@ -165,7 +165,7 @@ def _cover(folder: Path, changes: Path, work: Path) -> None:
 
 
 def _mount(source: str, target: Path, kind: str, flags: int, options: str = "") -> None:
-    texts = map(os.fsencode, (source, target, kind))
+    texts = map(os.fsencode, (source, str(target), kind))
     _call("mount", *texts, ctypes.c_ulong(flags), options.encode())
 
 
