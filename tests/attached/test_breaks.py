@@ -335,9 +335,12 @@ def test_machines_go_on_in_a_later_training(
             for me in lost:
                 commands[me] = disks[me].start(*words)
             log = disks[0].run.files.worker(0).log
+            if 1 not in lost:  # which gives its model only between its steps
+                wait_until(lambda: "waiting for the other" in log.read_text(), disks[0].describe)
+                (disks[1].folder / "marks" / "stop-26").unlink()
             wait_until(lambda: "catching up" in log.read_text(), disks[0].describe)
-            for disk in disks:
-                (disk.folder / "marks" / "stop-26").unlink()
+            for me in lost:
+                (disks[me].folder / "marks" / "stop-26").unlink()
             for disk, command in zip(disks, commands, strict=True):
                 disk.check_exit(command, 0)
         finally:
