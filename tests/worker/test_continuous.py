@@ -331,6 +331,16 @@ def test_the_history_of_a_large_model_lasts_for_a_break(monkeypatch: pytest.Monk
     assert bytes_of(c, "values") == 0
 
 
+@pytest.mark.parametrize("at_s", [2.0 + tenth / 10 for tenth in range(0, 10, 2)])
+def test_a_worker_sends_again_after_it_has_read_the_model(at_s: float) -> None:
+    """The store may be about to encode a piece of the common model that is given up."""
+    c = make(steps=40, has_late_jobs=True).run(at_s)
+    means(c.workers[1]).replica.discard_common_model()
+    c.workers[1].jobs.finish()
+    merged(c)
+    assert means(c.workers[0]).replica.history.counts[1] > 20
+
+
 def test_workers_that_begin_with_different_parameters_are_averaged() -> None:
     c = make(initial=START + np.array([[0.0], [1.0], [5.0]], np.float32))
     np.testing.assert_allclose(merged(c), all_steps([1.0] * 3) + 2, atol=0.5)

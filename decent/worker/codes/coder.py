@@ -168,10 +168,12 @@ class Coder:
         request: Request,
         then: Callable[[Changes], None],
         code: Code | None = None,
+        on_lost: Callable[[], None] = lambda: None,
     ) -> None:
         """Have the store encode a piece, in the `code` that `Unsuited` names or else the best.
 
-        `then` gets the changes, and passes them to `encode`.
+        `then` gets the changes, and passes them to `encode`. If the model is freed first, `on_lost`
+        is called instead.
         """
         state = self._pieces[piece]
         code = code or self._first_code(state, request)
@@ -190,7 +192,9 @@ class Coder:
         queue = self._context.jobs
 
         def on_result(found: Difference | None) -> None:
-            if found is not None:
+            if found is None:
+                on_lost()
+            else:
                 number = queue.result_number
                 then(Changes(piece, size, queue.step, request, job, number, ranks, found))
 

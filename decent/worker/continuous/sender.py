@@ -324,16 +324,19 @@ class Sender:
         self, round: SendRound, piece: int, request: Request, code: Code | None = None
     ) -> None:
         then = partial(self._on_measured, round, self._replica.version)
-        self._replica.coder.measure(piece, request, then, code)
+        self._replica.coder.measure(piece, request, then, code, partial(self._begin_again, round))
+
+    def _begin_again(self, round: SendRound) -> None:
+        """Replace a `round` that the common model has outdated, unless another has begun."""
+        if self._round is round:
+            self.abandon_round()
+            self.next_step = self._context.clock.steps
 
     def _on_measured(self, round: SendRound, version: int, changes: Changes) -> None:
         replica = self._replica
         piece = changes.piece
-        if self._round is not round:
-            return
-        if version != replica.version or not replica.can_send:
-            self.abandon_round()
-            self.next_step = self._context.clock.steps
+        if self._round is not round or version != replica.version or not replica.can_send:
+            self._begin_again(round)
             return
         if not piece:
             round.steps = max(round.steps, changes.step)
