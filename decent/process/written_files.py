@@ -71,7 +71,7 @@ def log_written_files(run: Path, notes: Path) -> None:
                 keep(arguments[0])
             if arguments[2] & (os.O_WRONLY | os.O_CREAT):
                 note(arguments[0], appends=bool(arguments[2] & os.O_APPEND))
-        elif event in ("os.remove", "shutil.rmtree"):
+        elif event in ("os.remove", "os.truncate", "shutil.rmtree"):
             keep(arguments[0])
         elif event == "os.mkdir":
             note(arguments[0])

@@ -88,18 +88,17 @@ class PacketDispatcher:
             if peer := self.membership.peers.get(probe.src):
                 peer.round_trip.repeats = 0  # the connection has carried all that came before
         else:
-            answer = partial(
-                context.send,
-                probe.src,
-                m.Probe,
-                asked_s=probe.asked_s,
-                answer=True,
-                for_receipts=probe.for_receipts,
-            )
-            key = "probe", probe.src, probe.for_receipts
+            answer = partial(self._answer_probe, probe)
             if not self.method.reductions.started:  # an answer may wait for a job
                 answer = partial(context.jobs.after, answer)
+            key = "probe", probe.src, probe.for_receipts
             context.deferred.run_or_drop(key, answer, context.now_s)
+
+    def _answer_probe(self, probe: m.Probe) -> None:
+        """Stay silent if the peer would take a request for lost that is yet to be answered."""
+        if self.method.reductions.started or not self.method.exchanges.owes_answer(probe.src):
+            fields = {"asked_s": probe.asked_s, "for_receipts": probe.for_receipts}
+            self.context.send(probe.src, m.Probe, answer=True, **fields)
 
     def _handle_when_free(self, packet: m.Packet) -> None:
         """Handle a packet now, or when the parameters that it needs are there."""

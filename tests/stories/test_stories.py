@@ -196,8 +196,8 @@ def test_no_step_is_skipped_while_sides_plan_their_parts(method: str, cut_off: i
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_newcomers_first_half_is_not_sent_twice(seed: int) -> None:
-    join = Event("join", (2,), 5 + seed / 7)
-    world = World(replace(PAIR, seed=seed, step_s=1.0, quick_beats=True, events=(join,))).play(25)
+    join = Event("join", (2,), 10 + seed / 7)
+    world = World(replace(PAIR, seed=seed, step_s=1.0, quick_beats=True, events=(join,))).play(35)
     assert world.cluster.workers[2].context.stats.completed
     assert [life.worker.context.stats.repeated for life in world.lives] == [0, 0, 0]
 

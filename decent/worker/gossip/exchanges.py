@@ -159,6 +159,11 @@ class EdgeGossip:
         """Whether a round may begin or go on after the running step."""
         return any(edge.is_wanted or not edge.is_idle for edge in self.edges.values())
 
+    def owes_answer(self, peer: int) -> bool:
+        """An awaited edge does not count, because its answer may wait for a lost message."""
+        edge = self.edges.get(peer)
+        return edge is not None and bool(edge.unanswered) and peer not in self._wait.awaited
+
     def _has_queue(self, edge: Edge) -> bool:
         return bool(edge.stream.queue) and edge.peer.id in self.peers.neighbours
 

@@ -43,6 +43,9 @@ class PairExchanges:
         self.queued: Counter[int] | None = None
         """by peer, the contacts that wait for their edge; None if such contacts are skipped"""
 
+    def owes_answer(self, peer: int) -> bool:
+        return False
+
     def start(self, peer: Peer) -> None:
         """Start an exchange with `peer`, or count the reason why it is skipped."""
         reason = self._reason_to_skip(peer)

@@ -22,6 +22,9 @@ class EdgeExchanges(CheckpointedComponent, Protocol):
     def open(self) -> Collection[int]:
         """The peers with which an exchange is under way."""
 
+    def owes_answer(self, peer: int) -> bool:
+        """Return whether a request of `peer` has arrived, and its answer waits for the store."""
+
     def start(self, peer: Peer) -> None: ...
     def poll(self) -> None: ...
     def next_s(self) -> float: ...
