@@ -97,8 +97,8 @@ class PacketDispatcher:
     def _answer_probe(self, probe: m.Probe) -> None:
         """Stay silent if the peer would take a request for lost that is yet to be answered."""
         if self.method.reductions.started or not self.method.exchanges.owes_answer(probe.src):
-            fields = {"asked_s": probe.asked_s, "for_receipts": probe.for_receipts}
-            self.context.send(probe.src, m.Probe, answer=True, **fields)
+            send = partial(self.context.send, probe.src, m.Probe, answer=True)
+            send(asked_s=probe.asked_s, for_receipts=probe.for_receipts)
 
     def _handle_when_free(self, packet: m.Packet) -> None:
         """Handle a packet now, or when the parameters that it needs are there."""
