@@ -10,7 +10,7 @@ import msgspec
 from decent.files.text_files import make_printable
 from decent.version import VERSION
 
-PROTOCOL = 20_159834
+PROTOCOL = 20_790480
 """a number, and six digits that follow from the schemas of all that machines send.
 tests/transport/test_versions.py computes the digits. Raise the number if a meaning changes"""
 MOST_VERSIONS = 8
