@@ -10,6 +10,7 @@ from contextlib import suppress
 import numpy as np
 import torch
 
+from decent.model.device_copies import has_streams
 from decent.store.parameters import Parameters
 from decent.store.store import ModelStore, Results
 from decent.store.workspace import BUCKET, HOST, padded, workspace_on
@@ -48,7 +49,7 @@ def move_to_device(store: ModelStore, may_set_aside: bool) -> bool:
     parameters = store.parameters
     device = parameters.device
     vector_bytes = parameters.dtype.itemsize * parameters.size
-    room = room_bytes(device)
+    room = room_bytes(device) if has_streams(device) else 0.0
     if room < vector_bytes:
         return False
     if parameters.are_rounded:
