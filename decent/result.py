@@ -31,7 +31,7 @@ def has_succeeded(summary: Summary, config: configs.Config) -> bool:
 class Result:
     """A run that has ended, also if it has failed or was interrupted.
 
-    `Result(folder)` opens an earlier run, and raises InputError if there is none that has ended.
+    `Result(folder)` opens an earlier run. It raises InputError unless `folder` has an ended run.
     """
 
     folder: Path

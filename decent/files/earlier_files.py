@@ -189,7 +189,7 @@ class EarlierFiles:
         return self._faults.read_text("utf-8").splitlines() if self._faults.exists() else []
 
     def forget_faults(self) -> None:
-        """Note that the script begins anew."""
+        """Delete the recorded faults, because the script starts again at its first step."""
         self._faults.unlink(missing_ok=True)
 
     def add_fault(self, text: str) -> None:

@@ -141,7 +141,7 @@ def _class_label_rows(folder: Path) -> Rows:
 
 
 def _vocabulary(folder: Path) -> Rows:
-    """Return the vocabulary of the tokenizer in `folder`; empty if there is none."""
+    """Return the id of each token of the tokenizer in `folder`, or {} without a tokenizer."""
     tokenizer = _read_json_object(folder / "tokenizer.json")
     with ModelError.about(f"the tokenizer in {folder}"):
         own = tokenizer.get("model", {}).get("vocab")

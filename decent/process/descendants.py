@@ -50,7 +50,7 @@ _start_interpreter = util.spawnv_passfds
 
 
 class Inheritance(NamedTuple):
-    """What a new interpreter has to know of its parent."""
+    """The state of the worker that is sent to a spawned child, or to the fork server."""
 
     assignment: WorkerAssignment
     ranks: dict[str, str]
@@ -89,6 +89,7 @@ def _prepare_interpreters(
         return {**_prepare(name), "decent": call}
 
     def start_interpreter(program: Any, words: list[Any], descriptors: Sequence[int]) -> int:
+        # The fork server is started as `python -c CODE`. Other interpreters start unchanged.
         code = next((each for each in words if "multiprocessing.forkserver" in str(each)), None)
         if code is None:
             return _start_interpreter(program, words, descriptors)

@@ -93,7 +93,8 @@ def _files_in(command: Any, run: Path) -> list[Path]:
     """Return the files that a command names, and the script's files in the folders it names."""
     parts = command if isinstance(command, list | tuple) else [command]
     words = [word for part in parts for word in SHELL_WORD.findall(os.fsdecode(part))]
-    patterns = [word.strip("\"'").rpartition("=")[2] for word in words]
+    unquoted = [word.strip("\"'") for word in words]
+    patterns = [word.rpartition("=")[2] for word in unquoted]  # `--out=best.pt` names best.pt
     paths = {Path(os.path.abspath(path)) for each in patterns for path in glob(each)}
     folders = paths - {Path.cwd(), *Path.cwd().parents}
     inside = [each for each in written_files(run) if not folders.isdisjoint(each.parents)]

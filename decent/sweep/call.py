@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 class SweepResult:
     """A sweep that has ended. `print` shows its table, and a notebook its figure.
 
-    `SweepResult(folder)` opens an earlier sweep. Raises InputError if there is none that has ended,
-    and RuntimeFault if all runs have diverged.
+    `SweepResult(folder)` opens an earlier sweep. It raises InputError unless `folder` has an ended
+    sweep, and RuntimeFault if all runs have diverged.
     """
 
     folder: Path
